@@ -9,12 +9,13 @@ from typing import TypedDict
 
 import trio
 
+from meshinfer.base.build import build_version
 from meshinfer.base.ids import NodeId, distinct_name, is_called
 from meshinfer.base.ticks import own_dormancy
 from meshinfer.config import Settings
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.mesh.model_overflow import MODELS_ON_CARD
-from meshinfer.mesh.own_card import OwnCard, build_version
+from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.models.formats.extras import installed_extras
 from meshinfer.models.parts import PartStore
@@ -28,7 +29,7 @@ from meshinfer.serving.model_files.pulls import Transfers
 from meshinfer.system.files import stamp_of
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
-from meshinfer.topology.card import PROTOCOL_LEVEL, HeldModel, HeldPart, ModelVersion, NodeCard, TransferReport
+from meshinfer.topology.card import HeldModel, HeldPart, ModelVersion, NodeCard, TransferReport
 from meshinfer.topology.graph import Topology, quantise
 
 log = logging.getLogger("meshinfer.agent")
@@ -67,29 +68,12 @@ def first_card(
         computes_float32=machine.computes_float32,
         keeps_weights=machine.keeps_weights,
         compute_capability=machine.compute_capability,
-        protocol_level=PROTOCOL_LEVEL,
-        tensor_groups=True,
-        rolls_back=True,
-        rolls_back_vlm=True,
         prefill_chunk_tokens=min(settings.prefill_chunk_tokens, 65536),
-        encodes_activations=True,
-        kv_formats=True,
         extras=installed_extras(),
         engines=settings.offered_engines(installed_extras()),
-        reads_gguf=True,
         speculates=settings.speculative_decoding,
         uses_mtp=settings.mtp and settings.speculative_decoding,
-        uses_extended_mtp=settings.mtp and settings.speculative_decoding,
-        uses_gguf_mtp=settings.mtp and settings.speculative_decoding,
-        reads_images=True,
-        runs_embedders=True,
-        salts_cache=True,
-        scores_prompts=True,
-        yields_prefills=True,
-        shrinks_chunks=True,
         expert_cache_bytes=min(settings.expert_cache_bytes, 2**53),
-        runs_hybrid_gguf=True,
-        translates_gguf=True,
         fails_over_to_disk=settings.failover_to_disk,
         disk_total_bytes=parts.disk_bytes(),
         helps=() if settings.shared_prefill else None,

@@ -48,9 +48,10 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB, format_bytes, format_seconds
 from meshinfer.cli.agent_client import delete, events_in, get, open_stream, post
-from meshinfer.cli.commands.chat import Answer, Dials, Page, ask_model
+from meshinfer.cli.commands.chat import Dials, Page, ask_model
 from meshinfer.cli.commands.plan import previews
 from meshinfer.cli.commands.status import layers_of, links_table
+from meshinfer.cli.conversation.streaming import Answer
 from meshinfer.config import Settings
 from meshinfer.engine.mlx.cpu.build import built_library
 from meshinfer.models.engine_jobs import engine_command
@@ -182,8 +183,7 @@ def nodes_needed(card: ModelCard, memory_bytes: int, workload: Workload) -> int:
             runner_overhead_bytes=Settings().runner_overhead_bytes,
             # The engine computes in float32 where it has no GPU.
             computes_float32=sys.platform != "darwin", keeps_weights=built_library() is not None, load=0.0, models=(held,),
-            kv_formats=True, reads_gguf=True,
-        )
+            )
         for name in NAMES
     ]  # fmt: skip
     preview = plan(Topology.of(nodes, ()), card, workload, Constraints())

@@ -57,7 +57,6 @@ LONG_FILES = (
     "e2e/commands/test_kit.py",
     "e2e/test_mesh_serves.py",
     "e2e/engines/test_llama_engine.py",
-    "releases/test_mixed_mesh.py",
     "e2e/machine/test_failing_devices.py",
     "e2e/network/test_sharing.py",
     "e2e/clients/test_coding_agents.py",

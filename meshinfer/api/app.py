@@ -56,7 +56,6 @@ from meshinfer.api.security.sign_in import CookieSigners, SignInApi
 from meshinfer.api.spec.openapi import DescribingApi
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
-from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.system.network import sockets
 from meshinfer.text.library import TextLibrary
 from meshinfer.transport.addresses import WILDCARDS
@@ -120,13 +119,11 @@ def make_app(
     mesh_key = partial(_mesh_key, backend)
     signers = CookieSigners(settings, backend.registry, mesh_key)
     tokens = FailoverTokens(backend.registry, mesh_key)
-    # A backend that was written for an earlier release has no such member.
-    batches: DetachedRequests = getattr(backend, "batches", None) or DetachedRequests()
     budget = RequestBudget(settings.api_body_limit_bytes)
     polled = [*HealthApi(backend, metrics).routes(), *FailoverApi(backend, tokens).routes()]
     routes = [
         *InferenceApi(backend, settings, metrics, recent, library, budget).routes(),
-        *BatchesApi(backend, batches).routes(),
+        *BatchesApi(backend, backend.batches).routes(),
         *ModelsApi(backend, int(time.time())).routes(),
         *OllamaModelsApi(backend, settings, int(time.time())).routes(),
         *OwnModelsApi(backend, settings).routes(),
@@ -156,7 +153,7 @@ def make_app(
         Exception: _handle_bug,
     }
     inner = Starlette(routes=routes, exception_handlers=handlers)
-    batches.use(BatchWorker(backend, batches, inner, recent))
+    backend.batches.use(BatchWorker(backend, backend.batches, inner, recent))
     guarded = Paths(_Counted(inner, routes, metrics))
     return Guard(guarded, settings, partial(secrets.token_hex, 16), backend.registry, signers, tokens)
 

@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import Protocol
 
 from meshinfer.api.admin.recent_warnings import Warned
+from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.control import CacheReports
+from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.records.registry import ModelRegistry
@@ -23,10 +25,12 @@ from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.interruptions import Interruption
+from meshinfer.wire.layer_check import CheckReply
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import DeletionReports
 from meshinfer.wire.requests import GenerateRequest
 from meshinfer.wire.roster import Roster
+from meshinfer.wire.wifi import WifiReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +163,7 @@ class Backend(Protocol):
 
     def interruptions(self) -> Sequence[Interruption]:
         """The models that are waiting for an absent node, or running from disk until it returns."""
-        return ()
+        ...
 
     def warnings(self) -> tuple[Warned, ...]:
         """This agent's warnings since its start, oldest first."""
@@ -188,6 +192,10 @@ class Backend(Protocol):
         """
         ...
 
+    async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
+        """Return the temporary reason why a context of `tokens` tokens does not fit, or None if it can never fit."""
+        ...
+
     async def text_directory(self, model_id: ModelId) -> Path:
         """A directory with tokenizer, chat template and generation config, downloaded from a peer if needed."""
         ...
@@ -206,6 +214,16 @@ class Backend(Protocol):
     @property
     def pulls(self) -> Pulls:
         """Pulls models to this node, from other nodes or the hub."""
+        ...
+
+    @property
+    def detached(self) -> DetachedRequests:
+        """Background and stored responses."""
+        ...
+
+    @property
+    def batches(self) -> DetachedRequests:
+        """Files and batches."""
         ...
 
     @property
@@ -312,13 +330,21 @@ class Backend(Protocol):
         ...
 
     async def image_layouts(
-        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
+        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]], priority: int, key_id: str
     ) -> Sequence[ImageLayout]:
         """Return the token layout of images with these (width, height) sizes.
 
         Only the vision encoder can compute a layout, so this may load the model. Raises BadInput if the model does not
         accept images, or images of such a size.
         """
+        ...
+
+    async def check_wifi(self) -> list[WifiReport]:
+        """Check whether this node's Wi-Fi links doze or pause periodically."""
+        ...
+
+    async def check_layers(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
+        """Have a node compare its devices with its CPU, on the layers of an instance."""
         ...
 
     async def embed(self, request: EmbedRequest) -> bytes:

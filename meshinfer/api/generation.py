@@ -15,7 +15,6 @@ import sys
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 import trio
@@ -251,13 +250,11 @@ class Generation:
     ) -> LaidOutImages:
         workload = workload_of(self.request, card, self._settings)
         sizes = [(image.width, image.height) for image in images]
-        lay_out = self._backend.image_layouts
-        if ranked := getattr(self._backend, "image_layouts_for", None):
-            lay_out = partial(ranked, self.context.priority, self.client_key_id)
+        caller = self.context.priority, self.client_key_id
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._report_loading, card, report)
             try:
-                layouts = await lay_out(card.model_id, workload, sizes)
+                layouts = await self._backend.image_layouts(card.model_id, workload, sizes, *caller)
             except MeshinferError as error:  # re-raised outside the nursery, to avoid an exception group
                 layouts = error
             nursery.cancel_scope.cancel()

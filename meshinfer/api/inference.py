@@ -56,7 +56,6 @@ from meshinfer.base.ids import SessionId
 from meshinfer.caches.store import cache_directory
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name
-from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.text.library import TextLibrary
 
 SHORT_BYTES = 8192
@@ -96,12 +95,11 @@ class InferenceApi:
         self._backend, self._settings, self._metrics = backend, settings, metrics
         self._library = library or TextLibrary()
         self._in_flight = InFlight(settings.request_queue_limit, recent)
-        # A backend that was written for an earlier release has no such member.
-        self._requests: DetachedRequests = getattr(backend, "detached", None) or DetachedRequests()
+        self._requests = backend.detached
         self._responses = ResponsesApi(StoredResponses(self._requests))
         self._embeddings = EmbeddingsApi(backend, settings, metrics, recent or RecentRequests(), self._library)
         self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
-        files = UploadedFiles(getattr(backend, "batches", None) or DetachedRequests())
+        files = UploadedFiles(backend.batches)
         self._documents = DocumentReader(files.named_content, files.name_and_size)
         dates = ConversationDates(cache_directory(settings.home) / "dates.json" if settings.disk_cache else None)
         self._shared_context = RequestContext(dates=dates)

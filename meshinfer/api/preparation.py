@@ -22,7 +22,6 @@ from meshinfer.api.errors import BadParameter, ContextExceeded, setting_remedy
 from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.api.images.parts import sources_in
 from meshinfer.api.parameters.model_defaults import configured_text, session_sampling, with_defaults
-from meshinfer.api.parameters.sampling_options import with_penalty_factor
 from meshinfer.api.parameters.thinking_budget import ThinkingBudget, budget_of
 from meshinfer.api.prompting.billing_line import without_billing_lines
 from meshinfer.api.prompting.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
@@ -285,7 +284,7 @@ class Preparation:
     async def sessions(self, tokenised: TokenisedInput, session_ids: Sequence[SessionId]) -> PreparedSessions:
         """One session for each completion."""
         request, model = tokenised.request, self.model
-        sampling = with_penalty_factor(session_sampling(request, model, tokenised.prompts[0].token_ids, self.chosen))
+        sampling = session_sampling(request, model, tokenised.prompts[0].token_ids, self.chosen)
         if request.dry_breakers:
             breakers = partial(model.breaker_bits, request.dry_breakers)
             sampling["dry_breakers"] = await self.context.account.in_thread(breakers, abandon_on_cancel=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -12,7 +11,7 @@ from pathlib import Path
 import trio
 
 from meshinfer.api.admin.recent_warnings import Warned
-from meshinfer.api.backend import Deleted, MemberEntry, MeshCaches, MeshRoster, ModelEntry, NodePause, RunnerEntry
+from meshinfer.api.backend import Deleted, MemberEntry, MeshRoster, ModelEntry, RunnerEntry
 from meshinfer.base.errors import NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.base.shared_work import SharedWork
@@ -28,7 +27,6 @@ from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.following import FollowedModels
 from meshinfer.serving.model_files.pulls import Pulls, RemotePulls
 from meshinfer.serving.placement.losses import losses_now, with_losses
-from meshinfer.serving.records.registry import ModelRegistry
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.idle_prefill import IdlePrefill
@@ -36,6 +34,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.interruptions import Interruption
+from meshinfer.wire.layer_check import CheckReply
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import GenerateRequest
@@ -70,31 +69,21 @@ class ServingBackend:
         """
         self._serving = serving
         self._this_node = serving.this_node
-        self._waits = serving.planner.node_waits
+        self._waits, self._choices = serving.planner.node_waits, serving.planner_client.choices
         self._text_directory = text_directory
         self._members, self._join_code, self._warnings = members, join_code, warnings
         self._remove_model, self._remote_pulls = remove_model, remote_pulls
         self._files, self._deletions, self._followed = files, deletions, followed
         self._shared = SharedWork[tuple[str, ModelId]]()
         self.pulls = pulls or Pulls(self._copy)
-        self.registry = serving.registry or ModelRegistry()
-        self.roster, self.check_wifi = roster, check_wifi
+        self.registry = serving.registry
+        self.roster, self._check_wifi = roster, check_wifi
+        self.cache, self.pausing = serving.cache, serving.pausing
         self.detached, self.batches = serving.detached, serving.batches
-        self.layer_checks = serving.layer_checks
 
     @property
     def node_id(self) -> NodeId:
         return self._this_node.node_id
-
-    @property
-    def cache(self) -> MeshCaches:
-        assert self._serving.cache is not None
-        return self._serving.cache
-
-    @property
-    def pausing(self) -> NodePause:
-        assert self._serving.pausing is not None
-        return self._serving.pausing
 
     def topology(self) -> Topology:
         return self._this_node.mesh.topology()
@@ -167,10 +156,8 @@ class ServingBackend:
 
     def interruptions(self) -> list[Interruption]:
         reports = self._serving.planner_client.interruptions.all()
-        if returns := self._serving.chosen_returns:
-            reported = {each.model_id for each in reports}
-            reports += [each for each in returns.reports() if each.model_id not in reported]
-        return reports
+        reported = {each.model_id for each in reports}
+        return reports + [each for each in self._serving.chosen_returns.reports() if each.model_id not in reported]
 
     def warnings(self) -> tuple[Warned, ...]:
         return self._warnings()
@@ -196,7 +183,6 @@ class ServingBackend:
         return await self._serving.planner_client.growth.usable_context(model_id, await self.model_card(model_id))
 
     async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
-        """Return the temporary reason why a context of `tokens` tokens does not fit, or None if it can never fit."""
         known = self.topology().by_id.keys() | self._waits.absences().absent.keys()
         members = self.roster.roster.members if self.roster else ()
         unseen = [each.called for each in members if each.node_id not in known and not each.main_node_id]
@@ -264,35 +250,30 @@ class ServingBackend:
 
     async def place(self, place: Place) -> Instance:
         instance = await self._serving.planner_client.load(place)
-        if returns := self._serving.chosen_returns:
-            await returns.choices.placed(place, instance.placement)
+        await self._choices.placed(place, instance.placement)
         return instance
 
     async def remember(self, place: Place) -> None:
         await self._serving.planner_client.loads.remember(place)
-        if returns := self._serving.chosen_returns:
-            await returns.choices.remember(place)
+        await self._choices.remember(place)
 
     async def forget(self, model_id: ModelId) -> bool:
-        if returns := self._serving.chosen_returns:
-            await returns.choices.forget(model_id)
+        await self._choices.forget(model_id)
         return await self._serving.planner_client.note_unload(model_id)
 
     async def delete(self, instance_id: InstanceId) -> Deleted:
         instance = self._this_node.instance(instance_id)
         freed, unconfirmed = await self._serving.planner_client.delete(instance_id)
         if instance:
-            if returns := self._serving.chosen_returns:
-                await returns.choices.forget(instance.placement.model_id)
+            await self._choices.forget(instance.placement.model_id)
             await self._serving.planner_client.note_unload(instance.placement.model_id, was_loaded=True)
         return Deleted(instance_id, freed, unconfirmed)
 
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
-        if self._serving.demand is not None:
-            await self._serving.demand.keep_loaded(model_id, seconds)
+        await self._serving.demand.keep_loaded(model_id, seconds)
 
     async def seconds_until_unload(self, instance: Instance) -> float:
-        return await self._serving.demand.seconds_until_unload(instance) if self._serving.demand else math.inf
+        return await self._serving.demand.seconds_until_unload(instance)
 
     def generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
         return self._serving.sessions.generate(request)
@@ -304,15 +285,15 @@ class ServingBackend:
         self._serving.sessions.idle_prefills.drop(model_id)
 
     async def image_layouts(
-        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
+        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]], priority: int, key_id: str
     ) -> Sequence[ImageLayout]:
-        return await self._serving.sessions.image_layouts(model_id, workload, sizes, key_id="")
-
-    async def image_layouts_for(
-        self, priority: int, key_id: str, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
-    ) -> Sequence[ImageLayout]:
-        """`image_layouts` for a request with this priority and client key."""
         return await self._serving.sessions.image_layouts(model_id, workload, sizes, priority, key_id)
+
+    async def check_wifi(self) -> list[WifiReport]:
+        return await self._check_wifi() if self._check_wifi else []
+
+    async def check_layers(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
+        return await self._serving.layer_checks.self_test(instance_id, node_id)
 
     async def embed(self, request: EmbedRequest) -> bytes:
         return await self._serving.sessions.embed(request)

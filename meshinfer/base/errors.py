@@ -220,7 +220,7 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
 
 
 def facts_in(fields: Mapping[str, Any]) -> ErrorFacts:
-    """Extract the structured fields from a decoded error. Earlier releases do not send them."""
+    """Extract the structured fields from a decoded error."""
     facts = ErrorFacts()
     for name in ("reason", "node", "summary", "command"):
         if (value := fields.get(name)) and isinstance(value, str):

@@ -51,23 +51,22 @@ class CacheReport:
     models: Annotated[tuple[CachedModel, ...], sized(0, MOST_MODELS)]
     freed_bytes: Count = 0
     """Bytes freed when the cache was last cleared."""
-    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] | None = None
-    """The current state of the node's cache replicas, or None if the node runs an earlier release.
+    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = ()
+    """The current state of the node's cache replicas.
 
     The node's card has the same reports, but up to 4 s late.
     """
 
 
-def report_json(report: CacheReport | None, *, has_cleared: bool) -> dict[str, Any]:
-    """Convert a report to JSON for the API and the CLI. `report` is None for a node of an earlier release."""
-    known = report or CacheReport("off_for_node", 0, 0.0, ())
+def report_json(report: CacheReport, *, has_cleared: bool) -> dict[str, Any]:
+    """Convert a report to JSON for the API and the CLI."""
     return {
-        "state": report.state if report else "unsupported",
-        "size_bytes": sum(model.size_bytes for model in known.models),
-        "max_bytes": known.max_bytes,
-        "max_age_seconds": known.max_age_seconds,
-        "models": [asdict(model) for model in known.models],
-        **({"freed_bytes": known.freed_bytes} if has_cleared else {}),
+        "state": report.state,
+        "size_bytes": sum(model.size_bytes for model in report.models),
+        "max_bytes": report.max_bytes,
+        "max_age_seconds": report.max_age_seconds,
+        "models": [asdict(model) for model in report.models],
+        **({"freed_bytes": report.freed_bytes} if has_cleared else {}),
     }
 
 

@@ -283,7 +283,7 @@ def explained_errors(url: str) -> Generator[None]:
 def given(**values: Any) -> dict[str, Any]:
     """Return the request fields whose values are not None.
 
-    Unset fields are omitted so that the agent applies its defaults, and because an older agent may not support them.
+    Unset fields are omitted so that the agent applies its defaults.
     """
     return {name: value for name, value in values.items() if value is not None}
 

@@ -22,10 +22,11 @@ import psutil
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agents.background import end_agent
 from meshinfer.cli.agents.stale_agent import update_agent
-from meshinfer.cli.output.terminal import err, out, use_any_encoding
+from meshinfer.cli.output.terminal import err, out
 from meshinfer.config import default_home
 from meshinfer.system.network.local_network import firewall_command
 from meshinfer.system.services import TaskScheduler, service_manager
+from meshinfer.system.terminal import use_any_encoding
 from meshinfer.system.windows.installation import STILL_IN_USE
 from meshinfer.transport.home_lock import agent_runs
 

@@ -172,8 +172,8 @@ def _penalised(given: SampleInput, row: Row) -> Row:
             row[seen] = np.where(row[seen] < 0, row[seen] * penalty, row[seen] / penalty)
     if settings.presence_penalty or settings.frequency_penalty:
         answer = np.asarray(latest(given.seen[given.prompt_tokens :], settings.penalty_last_n), np.intp)
-        row[answer] -= np.float32(settings.presence_penalty * settings.penalty_factor)
-        np.subtract.at(row, answer, np.float32(settings.frequency_penalty * settings.penalty_factor))
+        row[answer] -= np.float32(settings.presence_penalty)
+        np.subtract.at(row, answer, np.float32(settings.frequency_penalty))
     return row
 
 

@@ -1,4 +1,4 @@
-"""Warns the user of what keeps nodes from working together: other versions, missing routes and a blocked network."""
+"""Warns the user of what keeps nodes from working together: missing routes and a blocked network."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from meshinfer.mesh.neighbours import FULL_MESH_NODES
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.mesh.unreached import UnreachedNodes
-from meshinfer.mesh.view import View
 from meshinfer.system.network.local_network import no_path
 from meshinfer.topology.card import NodeCard
 from meshinfer.transport.addresses import port_of
@@ -22,12 +21,6 @@ from meshinfer.transport.base import Transport
 from meshinfer.wire.warning_topics import WarningTopic
 
 log = logging.getLogger(__name__)
-
-MAX_VERSIONS_TOLD = 16
-"""The maximum number of other meshinfer versions that the log warns about.
-
-Peers can announce any version, so the set of reported versions needs a bound.
-"""
 
 
 class ConnectionWarnings:
@@ -37,39 +30,25 @@ class ConnectionWarnings:
         self,
         transport: Transport,
         own_card: OwnCard,
-        view: View,
         unreached: UnreachedNodes,
         roster: RosterKeeper | None,
         is_asleep: Callable[[], bool],
     ) -> None:
-        self._transport, self._own_card, self._view = transport, own_card, view
+        self._transport, self._own_card = transport, own_card
         self._unreached, self._roster, self._is_asleep = unreached, roster, is_asleep
         self._own = transport.node_id
-        self._other_versions: set[str] = set()
-        """The differing meshinfer versions of other nodes that the user has already been warned about."""
         self._no_path = ""
-
-    def compare_version(self, card: NodeCard) -> None:
-        own, other = self._own_card.card.agent_version, card.agent_version
-        is_reported = other in self._other_versions or len(self._other_versions) >= MAX_VERSIONS_TOLD
-        if card.node_id != self._own and other != own and other.isprintable() and not is_reported:
-            self._other_versions.add(other)
-            log.warning(
-                "%s runs meshinfer %s, this node %s: they may not work together. Update both to the same version",
-                self._view.called(card.node_id),
-                other,
-                own,
-            )
 
     def check_unreached(self, members: Mapping[NodeId, NodeCard], now: float, interval_seconds: float) -> None:
         """Warn about a node that is running but unreachable. Call this every `interval_seconds`."""
         own, peers = self._own_card.card, self._transport.peers()
         if len(members) > FULL_MESH_NODES:  # in a large mesh, most members are never dialled
             self._unreached.forget(members)
-        elif own.routes:
+        else:
             for node in sorted(members.keys() - peers - {self._own}):
                 self._unreached.runs(node, members[node].name, members[node].platform, now, interval_seconds)
-        self._unreached.forget(peers | self._roster.removed if self._roster else peers)
+        refused = self._roster.removed | self._roster.of_other_protocols if self._roster else frozenset[NodeId]()
+        self._unreached.forget(peers | refused)
         other, warning = self._unreached.oldest(now), ""
         is_outcast = self._roster is not None and self._roster.is_outcast
         is_explained = own.warning_topic in {WarningTopic.LAN_ACCESS, WarningTopic.FIREWALL, WarningTopic.STALLED_LINK}

@@ -137,7 +137,7 @@ class PeerSeen:
     name: str
     addresses: tuple[str, ...]
     platform: str = ""
-    """The node's platform, as on its card. Empty for earlier releases, which do not announce it."""
+    """The node's platform, as on its card."""
     start: str = field(default="", compare=False)
     """A marker from the TXT record that changes with each announcement."""
 

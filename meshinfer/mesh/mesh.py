@@ -158,8 +158,6 @@ class Mesh:
             parse_address(seed)
         self._transport, self._own_card, self._settings = transport, own_card, settings
         self._own = transport.node_id
-        if router:
-            own_card.update(routes=True)
         self._roster = roster
         self._membership = Membership()
         self._driver = MembershipDriver(self._membership, self._perform, settings.is_asleep)
@@ -198,9 +196,7 @@ class Mesh:
         )
         self._returned_at: dict[NodeId, float] = {}
         self._unreached = UnreachedNodes()
-        self._warnings = ConnectionWarnings(
-            transport, own_card, self._view, self._unreached, roster, settings.is_asleep
-        )
+        self._warnings = ConnectionWarnings(transport, own_card, self._unreached, roster, settings.is_asleep)
         self._link_prober = self._make_link_prober(probes, rng) if probes is not None else None
         self._paths: PathFollower | None = None
         # Only a real router can move connections to a better path. Simulated connections have no sockets.
@@ -239,7 +235,6 @@ class Mesh:
             finds_peers=settings.discovery,
         )
         if roster:
-            own_card.update(changes_key=True)
             roster.on_removal, roster.on_warning = self._forget, partial(own_card.warn, WarningTopic.REMOVED)
             roster.on_new_ids = self._topology.changes.notify
 
@@ -484,7 +479,6 @@ class Mesh:
         if self._roster:
             self._roster.describe(heard.card)
         if result != "refreshed":
-            self._warnings.compare_version(heard.card)
             self._dial_plan.learn(heard.author, heard.card.addresses, trio.current_time())
             self._connector.reconsider()
             # Only changed cards update the topology at once. A "refreshed" card differs only in load and link ages,

@@ -16,7 +16,6 @@ from typing import Unpack
 
 import trio
 
-from meshinfer.base.build import build_version as build_version  # noqa: PLC0414 - a public name of this module
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import NoRoom
 from meshinfer.mesh.model_overflow import without_overflow

@@ -34,7 +34,7 @@ from meshinfer.transport.mesh_key import (
     store_roster,
     stored_removal,
 )
-from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.codec import PROTOCOL_VERSION, decode, encode
 from meshinfer.wire.roster import MAX_REMOVED, REMOVED, ROSTER, Roster, RosterEntry
 from meshinfer.wire.warning_topics import WarningTopic
 
@@ -79,7 +79,9 @@ class RosterKeeper:
         self._member_ids = frozenset[NodeId]()
         self.removed = frozenset[NodeId]()
         """The nodes that were removed from the mesh, except those that have rejoined (`Roster.returned_ids`)."""
-        self._use(roster.with_members([RosterEntry(transport.node_id, changes_key=True)]))
+        own = transport.node_id
+        self._use(roster.with_members([RosterEntry(own)]).with_protocol(own, PROTOCOL_VERSION))
+        keyring.on_other_protocol = self._note_protocol
         keyring.on_proof, keyring.on_rejection = self._on_proof, self._on_rejection
         transport.serve(ROSTER, self._on_roster)
 
@@ -102,12 +104,17 @@ class RosterKeeper:
     def is_removed(self, node: NodeId) -> bool:
         return node in self.removed
 
+    @property
+    def of_other_protocols(self) -> frozenset[NodeId]:
+        """The members that cannot connect until they or this node are updated."""
+        return frozenset(each.node_id for each in self.roster.members if each.protocol != PROTOCOL_VERSION)
+
     def describe(self, card: NodeCard) -> None:
         """Update a member's entry from its card.
 
         A card never adds a member, because a peer with a stale roster may forward any card.
         """
-        new = RosterEntry(card.node_id, card.name, card.main_node_id, card.changes_key)
+        new = RosterEntry(card.node_id, card.name, card.main_node_id, PROTOCOL_VERSION)
         if self.is_member(card.node_id) and new not in self.roster.members:
             members = (new if each.node_id == new.node_id else each for each in self.roster.members)
             self._use(replace(self.roster, members=tuple(members)))
@@ -181,8 +188,14 @@ class RosterKeeper:
         else:
             self._confirmed_key_ids.pop(peer, None)
             self._keyring.stale.setdefault(peer, trio.Event())
+        self._note_protocol(peer, PROTOCOL_VERSION)
         self._drop_report_of({peer})
         self.connected(peer)
+
+    def _note_protocol(self, peer: NodeId, protocol: int) -> None:
+        """Noise has authenticated `peer`, so only a member itself can cause a report of its version."""
+        if (roster := self.roster.with_protocol(peer, protocol)) != self.roster:
+            self._use(roster)
 
     def _confirm(self, peer: NodeId) -> None:
         """Record that `peer` has the current key, and wake the tasks that wait for it to catch up."""
@@ -212,7 +225,7 @@ class RosterKeeper:
             if self.is_member(peer):
                 reply = decode(Roster, await self._transport.call(peer, ROSTER, encode(self.roster), CATCH_UP_SECONDS))
                 await self._merge(peer, reply)
-        except MeshinferError as error:  # for example, the peer runs an earlier release
+        except MeshinferError as error:
             log.debug("no exchange of rosters with %s: %s", peer, error)
         if version == self._version and self._confirmed_key_ids.get(peer) != self.mesh_id:
             if reply is not None:
@@ -265,7 +278,7 @@ class RosterKeeper:
             peer: mesh_id for peer, mesh_id in self._confirmed_key_ids.items() if peer not in self.removed
         }
         if proved := sorted(self._up_to_date() - roster.member_ids):
-            roster = roster.with_members(map(RosterEntry, proved))
+            roster = roster.with_members(RosterEntry(each, protocol=PROTOCOL_VERSION) for each in proved)
         before = self.roster.codes, self.roster.removed, self._member_ids
         self.roster, self._member_ids = roster, roster.member_ids
         # List the members that may connect with an earlier join code. Nodes that rejoined after a removal are excluded,

@@ -83,7 +83,7 @@ class Routes:
 
         The ticket lets the connecting side fall back to a reverse connection or a relay if a direct dial fails.
         """
-        router = self._router if self._has_router(peer) else None
+        router = self._router if self._is_present(peer) else None
         return replace(offer, ticket=router.ticket(peer, is_exact=is_exact) if router else None)
 
     def relay_of(self, peer: NodeId) -> NodeId | None:
@@ -116,12 +116,12 @@ class Routes:
 
     def relays(self, peer: NodeId) -> list[NodeId]:
         """The members that have direct links with this node and with `peer`, the shortest path first."""
-        if not self._has_router(peer):
+        if not self._is_present(peer):
             return []
         found = [
             (heard.card.draining, first.rtt_seconds + second.rtt_seconds, first.target)
             for first in self._view.own.links
-            if not first.relay and self._has_router(first.target) and (heard := self._view.get(first.target))
+            if not first.relay and self._is_present(first.target) and (heard := self._view.get(first.target))
             for second in heard.links
             if second.target == peer and not second.relay
         ]
@@ -130,9 +130,9 @@ class Routes:
     def called(self, peer: NodeId) -> str:
         return self._view.name(peer) or self._view.called(peer)
 
-    def _has_router(self, node: NodeId) -> bool:
+    def _is_present(self, node: NodeId) -> bool:
         heard = self._view.get(node)
-        return heard is not None and heard.card.routes and not heard.card.leaving
+        return heard is not None and not heard.card.leaving
 
     # --- the agents' connections ----------------------------------------------------------------
 

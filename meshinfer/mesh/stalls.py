@@ -12,7 +12,7 @@ So a path is checked when a neighbour connects or falls silent, by echoes on con
 An echo counts as stalled only if the peer's agent has just answered on that connection. So a busy, suspended or absent
 peer yields no verdict. A path with a fault is checked again regularly, and gets its full size back.
 
-A link can also stall later than an echo ends, and earlier releases send no echo. So it counts as stalling too if
+A link can also stall later than an echo ends. So it counts as stalling too if
 several connections in a row end in silence.
 """
 

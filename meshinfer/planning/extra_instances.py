@@ -62,7 +62,7 @@ def ready_seconds(plan: Plan, topology: Topology, card: ModelCard) -> float:
     """Predicted time until a new single-seat instance can serve. A loaded standby skips fetching and loading."""
     (seat,) = plan.placement.seats
     node = topology.by_id[seat.node_id]
-    if any(each.is_loaded and (each.model_id, each.standby) == (card.model_id, seat) for each in node.backups or ()):
+    if any(each.is_loaded and (each.model_id, each.standby) == (card.model_id, seat) for each in node.backups):
         return PLACE_SECONDS
     reading = plan.memory[0].weight_bytes / (node.disk_bytes_per_second or UNMEASURED_DISK)
     fetching = sum(each.seconds for each in fetches(card, plan.placement, topology))

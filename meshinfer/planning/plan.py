@@ -52,7 +52,7 @@ class SeatMemory:
     snapshot_bytes: Annotated[int, at_least(0)] = 0
     """The part of `cache_bytes` for snapshots."""
     kv_format: KvFormat = "f32"
-    """The KV format in use: the placement's, unless the node or the model does not support KV formats."""
+    """The KV format in use: the placement's, unless the model does not support KV formats."""
     pools: Annotated[tuple[PoolMemory, ...], sized(0, 32)] = ()
     """A llama.cpp seat's memory by pool, main pool first. Empty if everything is in the main pool."""
     disk_bytes: Annotated[int, at_least(0)] = 0

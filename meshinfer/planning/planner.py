@@ -38,9 +38,8 @@ from itertools import islice
 from math import fsum
 from operator import attrgetter
 
-from meshinfer.planning.capacity.fallbacks import Search, search_with_fallbacks
-from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory, without_earlier_releases
-from meshinfer.planning.companions import vision
+from meshinfer.planning.capacity.fallbacks import search_with_fallbacks
+from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.all_reduce import can_add_up
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.devices.engine_choice import with_advice
@@ -65,9 +64,7 @@ from meshinfer.planning.search.groups import groups
 from meshinfer.planning.search.pipelines import best_together, fewest_nodes_first, quickest_pipelines
 from meshinfer.planning.search.placement_check import (
     context_too_long,
-    exact_only_nodes,
     plan_of,
-    predict_placement,
     unable_nodes,
     validate_placement,
 )
@@ -76,8 +73,6 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, RING, Placement
-
-__all__ = ["best_plan", "plan", "plan_for", "predict_placement", "seat_memory", "validate_placement"]
 
 SLOWER_SUMS = 0.5
 """Safety margin on a tensor group's predicted all-reduce time: 0.5 means 50 % longer.
@@ -102,7 +97,7 @@ def plan(
 
 def plan_for(query: PlanQuery) -> Preview:
     """All candidates for a model, the chosen plan first."""
-    topology, card, activations = query.topology, query.card, query.constraints.activations
+    topology, card = query.topology, query.card
     if card.is_separate_head:
         return preview_texts.refused("model", preview_texts.only_a_head(card))
     if not card.embedder and (too_long := context_too_long(card, query.workload.context_tokens)):
@@ -112,11 +107,7 @@ def plan_for(query: PlanQuery) -> Preview:
     query = query.within_memory_limits()
     if card.embedder:
         return _blaming_disks(query, _for_embedder(query))
-    if activations in {"auto", "bf16", "int8"} and (exact_only := exact_only_nodes(topology)):
-        if activations != "auto":
-            return preview_texts.refused("build", exact_only)
-        query = query.constrained(activations="exact")
-    return _blaming_disks(query, search_with_fallbacks(query, partial(_among_releases, _search)))
+    return _blaming_disks(query, search_with_fallbacks(query, _search))
 
 
 def best_plan(query: PlanQuery) -> Plan | None:
@@ -124,21 +115,7 @@ def best_plan(query: PlanQuery) -> Plan | None:
 
     This is several times faster than `plan_for`, because it computes no alternatives or explanations.
     """
-    return next(iter(search_with_fallbacks(query, partial(_among_releases, _search_best)).plans), None)
-
-
-def _among_releases(search: Search, query: PlanQuery) -> Preview:
-    """Search on all nodes. Leave out nodes of earlier releases if the model then fits, or runs clearly faster."""
-    best = search(query)
-    for nodes in without_earlier_releases(query.allowed_nodes):
-        if best.plans and query.workload.objective == "fit":
-            break
-        newer = search(query.constrained(nodes=tuple(node.node_id for node in nodes)))
-        if newer.plans and (
-            not best.plans or worth_moving(best.plans[0].objective_seconds, newer.plans[0].objective_seconds)
-        ):
-            best = newer
-    return best
+    return next(iter(search_with_fallbacks(query, _search_best).plans), None)
 
 
 def _search_best(query: PlanQuery) -> Preview:
@@ -214,15 +191,13 @@ def _eligible(query: PlanQuery) -> tuple[list[NodeCard], list[Refusal]]:
 
     allowed = query.allowed_nodes
     able = [node for node in allowed if engines_on(node, card, engines)]
-    outdated = [node for node in able if card.vision and not node.reads_images]
-    staying = [node for node in able if not node.takes_nothing and (node.reads_images or not card.vision)]
+    staying = [node for node in able if not node.takes_nothing]
     without = [node for node in staying if not query.may_fetch and not holds(node, card)]
     if len(able) < len(allowed):
         refusals += unable_nodes(topology, card, engines, allowed)
     lacks_space = has_small_disk if card.embedder else has_full_disk
     full = [node for node in staying if query.may_fetch and lacks_space(node, card)]
     leave_out(full, "disk", partial(preview_texts.have_full_disks, topology, card))
-    leave_out(outdated, "build", partial(vision.are_outdated, topology))
     leave_out(without, "model", partial(preview_texts.without_files, topology, card))
     leave_out([node for node in able if node.takes_nothing], "nodes", partial(preview_texts.are_leaving, topology))
 

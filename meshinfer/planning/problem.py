@@ -85,8 +85,6 @@ class Problem:
         self._kv_cache: Literal["", KvFormat] = "" if constraints.kv_cache == "auto" else constraints.kv_cache
         self.kv_format: KvFormat = self._kv_cache or DEFAULT_KV_FORMAT
         self._snapshots = snapshots
-        # All nodes must support shrinking chunks, because any node may become the first stage.
-        self._shrinks_chunks = all(node.shrinks_chunks for node in nodes)
         self.stage_hosts = StageHosts(
             card, workload, self.bounds, prefill_chunk_tokens, self.activations, micro_batches, snapshots, expert_slots
         )
@@ -136,11 +134,10 @@ class Problem:
                 fetch_bytes_per_second=0.0 if holds(node, self.card) else self._fetch_rates.get(node.node_id, 0.0),
                 stored=stored_in_any_rank(node, self.card),
                 layers=self._layers.get(node.node_id, 0),
-                kv_format=node.kv_format_for(self.kv_format),
+                kv_format=self.kv_format,
                 experts=cached_expert_speed(node, self.card, self.expert_slots),
                 may_be_first=can_encode(node, self.card),
                 lacks_fused_prefill=node.lacks_fused_prefill,
-                shrinks_chunks=self._shrinks_chunks,
             )
         return self._traits[index]
 
@@ -312,7 +309,7 @@ class Problem:
             forced_engine=self.constraints.engine,
             allows_disk_experts=bool(self.constraints.disk_experts),
             vision=self.card.vision is not None,
-            shrinks_chunks=self._shrinks_chunks,
+            shrinks_chunks=True,
             max_concurrency=self.constraints.slot_limit(self.workload.concurrency),
         )
 

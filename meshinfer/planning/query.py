@@ -70,7 +70,7 @@ class PlanQuery:
         """Build the search problem for this query on `nodes`, which must be sorted by id."""
         return Problem(
             self.topology,
-            with_draft_window(self.card, nodes),
+            with_draft_window(self.card),
             self.workload,
             self.constraints,
             nodes,

@@ -14,9 +14,10 @@ from statistics import fmean
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.costs.chunks import expected_chunk_tokens
 from meshinfer.planning.plan import Plan, Preview
-from meshinfer.planning.planner import plan_for, predict_placement
+from meshinfer.planning.planner import plan_for
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports import plan_texts
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import MAX_REQUEST_SIZES, RequestSizes
 from meshinfer.topology.graph import Topology

@@ -218,7 +218,7 @@ def loaded_seat(node: NodeCard, placement: Placement) -> Seat | None:
     ]
     seats += [
         each.standby
-        for each in (*(node.backups or ()), *(node.helps or ()))
+        for each in (*node.backups, *(node.helps or ()))
         if each.standby and each.is_loaded and placement.engine_of(each.standby) == engine
         if (each.model_id, each.seat) == (placement.model_id, placement.seats[0])
     ]
@@ -236,10 +236,6 @@ def _prefill_seconds(query: PrefillQuery, placement: Placement, chunk_tokens: in
     positions = query.positions
     workload = Workload(positions.stop + 2, 1, len(positions) + 1, cached_tokens=positions.start)
     return predict_placement(placement, query.topology, query.card, workload, chunk_tokens).ttft_seconds
-
-
-def _usual_tokens(node: NodeCard) -> int:
-    return node.prefill_chunk_tokens or PREFILL_CHUNK_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +257,7 @@ def _chunk_choices(
     placement, card, count = query.placement, query.card, len(query.positions)
     own = placement.seats[0]
     most = min(
-        placement.chunk_tokens or _usual_tokens(query.topology.by_id[own.node_id]),
+        placement.chunk_tokens or query.topology.by_id[own.node_id].prefill_chunk_tokens,
         max(1, SHARED_CHUNK_BYTES // max(1, 4 * card.activation_elements_per_token)),
         max(32, _LONGEST_CHUNK_SECONDS * count / alone_seconds),
         count // 2,
@@ -341,7 +337,7 @@ class _Search:
             return
         positions = self._query.positions
         limits = (
-            reserved_scores(runner, _usual_tokens(node), positions.stop)
+            reserved_scores(runner, node.prefill_chunk_tokens, positions.stop)
             for node, runner in ((self._decoder, self._placement), *runners)
             if holds_scores(self._card, runner, self._topology.by_id)
         )
@@ -360,12 +356,11 @@ class _Search:
 
     def _runner(self, node: NodeCard, loaded: Seat | None, *, may_load: bool) -> Placement | None:
         """Return a single-seat placement with which the node would help. None if it cannot run this chunk size."""
-        usual_tokens, chunks = _usual_tokens(node), self._chunks
+        usual_tokens, chunks = node.prefill_chunk_tokens, self._chunks
         if loaded and (loaded.layers == self._card.layer_count or not may_load):
             runner = _loaded_runner(node, loaded, self._query)
             return runner if chunks.is_smallest or chunks.tokens <= (runner.chunk_tokens or usual_tokens) else None
-        # Exceed the node's chunk size only if it publishes the default. Any other value is a user's limit, and a
-        # release that publishes no value ignores the placement's chunk size.
+        # Exceed the node's chunk size only if it publishes the default. Any other value is a user's limit.
         most = LARGEST_CHUNK_TOKENS if node.prefill_chunk_tokens == PREFILL_CHUNK_TOKENS else usual_tokens
         return self._largest_runner(node) if may_load and (chunks.is_smallest or chunks.tokens <= most) else None
 
@@ -395,7 +390,7 @@ class _Search:
         while low < high:
             middle = (low + high) // 2
             seat = Seat(node.node_id, 0, self._cuts[middle], engine=own.engine)
-            if fitting := with_helper_on(idle, self._with_seats([seat]), 0, self._card, _usual_tokens(node)):
+            if fitting := with_helper_on(idle, self._with_seats([seat]), 0, self._card, node.prefill_chunk_tokens):
                 low, found = middle + 1, fitting
             else:
                 high = middle

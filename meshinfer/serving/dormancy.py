@@ -8,7 +8,6 @@ So one active node wakes all others with its next announcement. A response needs
 repair it or may take over layers, and a lost node leaves the views only when each of its neighbours has noticed.
 
 A node that wakes reads its memory again before its card stops saying that it is dormant. Planners wait for that.
-Earlier releases never call themselves idle, and expect a card every few seconds. A mesh with one of them stays awake.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class Instance:
     @property
     def error_reason(self) -> str:
         """A machine-readable reason for the instance's error, for `MeshinferError.reason`."""
-        if is_start_crash(self.error):  # match CUDA's error text, which nodes of every release forward
+        if is_start_crash(self.error):
             return "start_crash"
         return "memory" if self.error_code == OutOfMemory.code else "load_failed" if self.error_code else ""
 
@@ -125,11 +125,7 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
             # Trust a card only about its own node's seats, and only in placements that cover the whole model. An
             # invalid card then cannot hide a valid instance.
             if placement and not is_ahead(seat) and _holds(card.node_id, seat, placement):
-                copies = placements[seat.instance_id, seat.epoch]
-                # Prefer the copy of the placement from a node with a recent release (one that has `kv_formats`),
-                # because earlier releases drop the fields that they do not know.
-                if card.kv_formats or seat.placement_id not in copies:
-                    copies[seat.placement_id] = placement
+                placements[seat.instance_id, seat.epoch][seat.placement_id] = placement
     claims: dict[InstanceId, list[tuple[int, str]]] = defaultdict(list)
     for (instance_id, epoch), rivals in placements.items():
         claims[instance_id] += [(epoch, placement_id) for placement_id in rivals]

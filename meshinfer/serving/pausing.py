@@ -1,6 +1,6 @@
 """Pauses a node: frees the laptop's memory and processor, while it stays in the mesh and serves its own clients.
 
-A paused node also sets the `draining` flag, so that nodes of earlier releases place no layers on it either. A node that
+A paused node also sets the `draining` flag, so that no planner places layers on it. A node that
 is about to be removed from the mesh is paused in the same way. The nodes of additional GPUs copy the paused state from
 their main node's card.
 """
@@ -110,8 +110,8 @@ class Pausing:
         async def call() -> None:
             nonlocal only_copies
             with suppress(MeshinferError):
-                if reply := await self._node.mesh.call(node, HAND_OVER, b"", FREE_SECONDS):
-                    only_copies = decode(HandOverReply, reply).only_copies
+                reply = await self._node.mesh.call(node, HAND_OVER, b"", FREE_SECONDS)
+                only_copies = decode(HandOverReply, reply).only_copies
 
         if node in self._node.mesh.topology().by_id:
             await unless_silent(self._node, node, call)

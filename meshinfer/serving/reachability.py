@@ -21,7 +21,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.network.local_network import inbound_cause, no_path
-from meshinfer.wire.warning_topics import WarningTopic, warning_topic
+from meshinfer.wire.warning_topics import WarningTopic
 
 log = logging.getLogger(__name__)
 
@@ -66,14 +66,9 @@ def naming_missing_paths(this_node: ThisNode) -> Generator[None]:
         found = [
             card.warning
             for card in (this_node.own_card(), *topology.nodes)
-            if warning_topic(card.warning, card.warning_topic) == WarningTopic.NO_PATH
+            if card.warning_topic == WarningTopic.NO_PATH
         ]
-        found += [
-            no_path(one.name, other.name, one.platform, other.platform)
-            if one.routes and other.routes
-            else f"node {one.name} cannot dial {other.name}. Update meshinfer on both, so that {other.name} dials back"
-            for one, other in pairs
-        ]
+        found += [no_path(one.name, other.name, one.platform, other.platform) for one, other in pairs]
         if found and found[0] not in error.do:  # add the hint only once: requests may share an error object
             error.do = f"{found[0]}. Otherwise, {error.do}" if error.do else found[0]
         raise

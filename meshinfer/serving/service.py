@@ -62,16 +62,16 @@ class Serving(NamedTuple):
     planner_client: PlannerClient
     channels: RunnerChannels
     sessions: Sessions
-    demand: Demand | None = None
-    cache: CacheControl | None = None
-    cache_sync: CacheSync | None = None
-    block_waits: BlockWaits | None = None
-    registry: ReplicatedRegistry | None = None
-    pausing: Pausing | None = None
-    chosen_returns: ChosenReturns | None = None
-    detached: ReplicatedRequests | None = None
-    batches: DurableRequests | None = None
-    layer_checks: LayerChecks | None = None
+    demand: Demand
+    cache: CacheControl
+    cache_sync: CacheSync
+    block_waits: BlockWaits
+    registry: ReplicatedRegistry
+    pausing: Pausing
+    chosen_returns: ChosenReturns
+    detached: ReplicatedRequests
+    batches: DurableRequests
+    layer_checks: LayerChecks
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
@@ -147,11 +147,11 @@ class Serving(NamedTuple):
         try:
             with patience or trio.CancelScope() as waiting:
                 async with trio.open_nursery() as nursery:
-                    for each in filter(None, (self.detached, self.batches)):
+                    for each in (self.detached, self.batches):
                         nursery.start_soon(each.hand_over)
                     await self._hand_over(DRAIN_SECONDS, self.sessions.drain)
                 async with trio.open_nursery() as nursery:
-                    for each in filter(None, (self.detached, self.batches)):
+                    for each in (self.detached, self.batches):
                         nursery.start_soon(each.leave)
             if waiting.cancelled_caught:
                 await self.sessions.drain(0.0)
@@ -180,7 +180,7 @@ class Serving(NamedTuple):
                 kept.add(instance.instance_id)
 
         async def hand_over_caches(old: Instance) -> None:
-            if self.block_waits is not None and (new := self.this_node.instance(old.instance_id)):
+            if new := self.this_node.instance(old.instance_id):
                 with trio.move_on_at(caches_deadline):
                     await self.block_waits.for_leaving(old.placement, new.placement)
 
@@ -217,28 +217,19 @@ class Serving(NamedTuple):
             )
             nursery.start_soon(VoluntaryMoves(self.this_node, self.planner, *searches).run, name="voluntary moves")
             nursery.start_soon(self.planner_client.interruptions.run, name="interruptions")
-            if self.demand is not None:
-                nursery.start_soon(self.demand.run, name="demand")
-            if self.cache is not None:
-                nursery.start_soon(self.cache.run, name="cache rules")
-            if self.layer_checks is not None:
-                nursery.start_soon(self.layer_checks.run, name="layer checks")
-            if self.registry is not None:
-                nursery.start_soon(self.registry.run, name="model records")
-            if self.pausing is not None:
-                nursery.start_soon(self.pausing.run, self._free_for_pause, name="pauses")
-            if self.cache_sync is not None:
-                nursery.start_soon(self.cache_sync.run, name="replicas")
+            nursery.start_soon(self.demand.run, name="demand")
+            nursery.start_soon(self.cache.run, name="cache rules")
+            nursery.start_soon(self.layer_checks.run, name="layer checks")
+            nursery.start_soon(self.registry.run, name="model records")
+            nursery.start_soon(self.pausing.run, self._free_for_pause, name="pauses")
+            nursery.start_soon(self.cache_sync.run, name="replicas")
             nursery.start_soon(keep_cache_bounded, self.this_node, name="cache upkeep")
-            if self.block_waits is not None:
-                nursery.start_soon(self.block_waits.own.run, name="blocks of seats")
+            nursery.start_soon(self.block_waits.own.run, name="blocks of seats")
             nursery.start_soon(self.channels.run, name="channels to runners")
             nursery.start_soon(self.sessions.run, name="sessions")
-            if self.detached is not None:
-                nursery.start_soon(self.detached.run, name="detached requests")
-            if self.batches is not None:
-                nursery.start_soon(self.batches.run, name="batches")
-            keepers = filter(None, (self.detached, self.batches, self.registry, self.planner_client.loads, self.cache))
+            nursery.start_soon(self.detached.run, name="detached requests")
+            nursery.start_soon(self.batches.run, name="batches")
+            keepers = self.detached, self.batches, self.registry, self.planner_client.loads, self.cache
             restorers = [each.restore_from for each in keepers]
             nursery.start_soon(follow_mesh_ids, self.this_node, restorers, name="other meshes")
 

@@ -32,6 +32,7 @@ from meshinfer.models.found_descriptions import FoundDescription
 from meshinfer.models.ollama_names import is_of_ollama
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.planning.model_card import ModelCard, with_draft
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import Instance, UnseenNodes
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
@@ -244,7 +245,7 @@ class ThisNode:
         if placement.shuns_drafts:
             return False
         cards = map(self.mesh.topology().by_id.get, placement.node_ids)
-        return self.settings.speculative_decoding and not any(card and card.speculates is False for card in cards)
+        return self.settings.speculative_decoding and not any(card and not card.speculates for card in cards)
 
     @property
     def node_id(self) -> NodeId:
@@ -252,9 +253,7 @@ class ThisNode:
 
     def mesh_ids(self) -> tuple[str, ...]:
         """The mesh's current id and its earlier ones. A laptop that joins learns the earlier ones from a member."""
-        # A `mesh` implementation written for release 0.8.0 has no `mesh_ids`.
-        of_roster = getattr(self.mesh, "mesh_ids", tuple)()
-        return tuple(dict.fromkeys((*of_roster, self.mesh_id, *self.earlier_mesh_ids)))
+        return tuple(dict.fromkeys((*self.mesh.mesh_ids(), self.mesh_id, *self.earlier_mesh_ids)))
 
     def called(self, node: NodeId) -> str:
         """The node's display name; see `Topology.called`."""
@@ -276,6 +275,10 @@ class ThisNode:
     def staying(self) -> frozenset[NodeId]:
         """Live members that are not about to leave; planners are elected among them."""
         return frozenset(card.node_id for card in self.mesh.topology().nodes if not card.takes_nothing)
+
+    def plans_for(self, model_id: ModelId) -> bool:
+        """Whether this node is the model's elected planner."""
+        return elect(model_id, self.staying())[:1] == (self.node_id,)
 
     def pinned(self) -> frozenset[ModelId]:
         """Models that any live node pins."""

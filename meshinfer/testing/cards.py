@@ -40,10 +40,6 @@ def node_card(
         runner_overhead_bytes=0,
         computes_float32=False,
         load=0.0,
-        reads_gguf=True,
-        reads_images=True,
-        runs_embedders=True,
-        shrinks_chunks=True,
         models=tuple(HeldModel(model_id, digest, 1) for model_id, digest in holds),
     )
     return replace(card, **more)

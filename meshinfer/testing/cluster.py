@@ -45,7 +45,7 @@ from meshinfer.testing.fake_channel import certificate_of
 from meshinfer.testing.network import SimNetwork, SimTransport
 from meshinfer.testing.probes import SimProbes, Truth
 from meshinfer.testing.router import SimRouter
-from meshinfer.topology.card import PROTOCOL_LEVEL, HeldModel, NodeCard
+from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, WORDS_PER_CODE, OwnMesh, load_or_make, word_list
@@ -201,19 +201,9 @@ class Cluster:
             name=name,
             addresses=transport.addresses(),
             runner_overhead_bytes=self._overhead_bytes,
-            protocol_level=PROTOCOL_LEVEL,
-            encodes_activations=True,
-            rolls_back=True,
-            rolls_back_vlm=True,
             prefill_chunk_tokens=self._settings.get("prefill_chunk_tokens", PREFILL_CHUNK_TOKENS),
-            tensor_groups=True,
             stores_cache=True,
-            salts_cache=True,
-            scores_prompts=True,
-            yields_prefills=True,
-            shrinks_chunks=True,
-            runs_hybrid_gguf=True,
-            translates_gguf=True,
+            speculates=self._settings.get("speculative_decoding", True),
             fails_over_to_disk=self._settings.get("failover_to_disk", True),
             helps=() if self._settings.get("shared_prefill", True) else None,
             mlx_channels=self._mlx_channels,

@@ -56,6 +56,7 @@ from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 if TYPE_CHECKING:
     from meshinfer.testing.router import SimRouter
     from meshinfer.transport.keyring import Keyring
+from meshinfer.wire.codec import PROTOCOL_VERSION
 
 log = logging.getLogger(__name__)
 
@@ -111,6 +112,8 @@ class SimNetwork:
         the duplicates of a real overlay.
         """
         self.received_messages: Counter[tuple[NodeId, str]] = Counter()
+        self.protocols: dict[NodeId, int] = {}
+        """The nodes that speak another version than `PROTOCOL_VERSION` in the handshake."""
         self.failures: list[Exception] = []
         """Errors in handlers that are not a MeshinferError. They are bugs, which a test can check for."""
         self.tell: Callable[[str], None] = lambda _: None
@@ -490,6 +493,11 @@ class SimTransport:
         if not (self.keyring and other.keyring):
             return other._mesh == self._mesh
         ends = (self._node_id, self.keyring), (other.node_id, other.keyring)
+        versions = [self.network.protocols.get(node, PROTOCOL_VERSION) for node, _ in ends]
+        if (lead := versions[0] - versions[1]) != 0:
+            self.keyring.on_other_protocol(other.node_id, PROTOCOL_VERSION - lead)
+            other.keyring.on_other_protocol(self._node_id, PROTOCOL_VERSION + lead)
+            return False
         is_same_key = self.keyring.current.mesh_id == other.keyring.current.mesh_id
         keys = (key for key in self.keyring.keys_for(other.node_id) if self.keyring.admits(other.node_id, key))
         common = next((key for key in keys if other.keyring.admits(self._node_id, key)), None)

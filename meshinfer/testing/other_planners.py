@@ -25,10 +25,11 @@ from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.costs import cost
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.planner import plan, predict_placement
+from meshinfer.planning.planner import plan
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.search.cut_points import boundaries
 from meshinfer.planning.search.fastest_cuts import quickest_cuts
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.placement_search import Pipeline
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.phantoms import Phantom

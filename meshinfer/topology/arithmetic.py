@@ -6,10 +6,7 @@ from enum import IntEnum
 
 
 class Arithmetic(IntEnum):
-    """The floating-point types in which an engine holds weights and activations.
-
-    For compatibility, parameters of this type also accept a bool: False is `AS_STORED` and True is `FLOAT32`.
-    """
+    """The floating-point types in which an engine holds weights and activations."""
 
     AS_STORED = 0
     """Weights and activations have the float type of the file (GPUs)."""

@@ -18,25 +18,16 @@ from meshinfer.base.wire_ids import OptionalModelId, WireInstanceId, WireModelId
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPool, PoolBytes
-from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.link import Coordinate
-from meshinfer.topology.placement import DEFAULT_ENGINE, ChannelKind, EngineName, Placement, Seat
+from meshinfer.topology.placement import DEFAULT_ENGINE, PREFILL_CHUNK_TOKENS, ChannelKind, EngineName, Placement, Seat
 from meshinfer.topology.speculation import SpeculationReport
-from meshinfer.topology.speed import KindSpeed as KindSpeed  # noqa: PLC0414 - a public name of this module
+from meshinfer.topology.speed import KindSpeed
 
 Count = Annotated[int, between(0, 2**63 - 1)]
 LAST_EPOCH = 2**32 - 1
 Epoch = Annotated[int, between(0, LAST_EPOCH)]
 """The epoch of an instance. All message types share this bound, so a received epoch can always be forwarded."""
 ShortText = Annotated[str, sized(0, 128)]
-
-PROTOCOL_LEVEL = 2
-"""This release's capabilities. A release that adds any raises the level, instead of adding a flag to the card.
-
-0   releases up to 0.7.0
-1   copies and continues detached requests, accepts the page's failover tokens, and answers the mesh's `.local` name
-2   runs extra slots, prefill steps with several prompts, and the model types of `planning.vlm_types`
-"""
 
 SLOWDOWN_STEP = 0.25
 """The step to which `NodeCard.slowdown` is rounded. Smaller changes pass within a minute, and must not affect plans."""
@@ -104,7 +95,7 @@ class SeatReport:
     seconds_left: Count = 0
     """Estimated time until the seat's layers are loaded. 0 if they are loaded or the time is unknown."""
     speculation: SpeculationReport | None = None
-    """Speculative decoding statistics. Only the first stage reports them, and earlier releases do not."""
+    """Speculative decoding statistics. Only the first stage reports them."""
 
     @property
     def loads(self) -> bool:
@@ -172,7 +163,7 @@ class HeldPart:
 
 
 Lineage = Annotated[str, sized(0, 6)]
-"""Identifies a model's source (`models.lineage`). Empty: unknown, as in earlier releases."""
+"""Identifies a model's source (`models.lineage`). Empty if the model's manifest does not record it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +195,7 @@ class TransferReport:
     """Total size of the transfer, or 0 if unknown."""
     bytes_per_second: Count
     phase: Annotated[str, sized(0, 32)] = "downloading"
-    """The transfer's current `models.progress.PullPhase`. Later releases may send other values."""
+    """The transfer's current `models.progress.PullPhase`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,7 +312,7 @@ class ModelFault:
     do: Annotated[str, sized(0, 320)] = field(default="", compare=False)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
 
@@ -374,10 +365,6 @@ class NodeCard:
     """Whether the engine keeps float weights in their stored type even though it computes in float32."""
     parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """The models of which the node stores only some layers. They are not listed in `models`."""
-    tensor_groups: bool = False
-    """Whether the node's runners can be ranks of a tensor group."""
-    encodes_activations: bool = False
-    """Whether the node supports lossy encodings in `Placement.activations`."""
     mlx_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
     """The MLX channel types that tensor groups may use on this node. Being unencrypted, they require `--trust-lan`."""
     transfers: Annotated[tuple[TransferReport, ...], sized(0, 16)] = ()
@@ -389,159 +376,90 @@ class NodeCard:
     """Disk space available for layers, counting unused stored layers as free. None if unknown."""
     rank_parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """The partial models of which the node stores only the shards for some ranks of a tensor group."""
-    awaited: Annotated[tuple[WireModelId, ...], sized(0, 64)] = ()
-    """The models whose memory is wanted by `claims` of at least ordinary priority.
-
-    Releases up to 0.8.0 know only this field. They start no new requests for these models.
-    """
     versions: Annotated[tuple[ModelVersion, ...], sized(0, 64)] = ()
-    """Model versions, which decide which copy supersedes another. Omits models that an earlier release stored."""
-    main_node_id: ShortText = field(default="", kw_only=True)
+    """Model versions, which decide which copy supersedes another. Omits models whose manifest has no time."""
+    main_node_id: ShortText = ""
     """For the node of an additional GPU, the main node that started it. The two share a disk and fail together."""
-    engines: Annotated[tuple[EngineName, ...], sized(0, 8)] = field(default=(DEFAULT_ENGINE,), kw_only=True)
+    engines: Annotated[tuple[EngineName, ...], sized(0, 8)] = (DEFAULT_ENGINE,)
     """The engines that the node's runners can use."""
-    extras: Annotated[tuple[ShortText, ...], sized(0, 8)] = field(default=(), kw_only=True)
+    extras: Annotated[tuple[ShortText, ...], sized(0, 8)] = ()
     """The optional extras of meshinfer that are installed on the node. Some models need one (`ModelCard.extra`)."""
-    rolls_back: bool = field(default=False, kw_only=True)
-    """Whether the node can roll back recurrent states and sliding windows, for speculative decoding.
-
-    Earlier releases cannot.
-    """
-    kv_formats: bool = field(default=False, kw_only=True)
-    """Whether the node's runners store KV caches in the format that a placement specifies."""
-    uses_mtp: bool = field(default=False, kw_only=True)
-    """Whether the node may use multi-token prediction heads.
-
-    False for earlier releases, or with the setting `mtp` off.
-    """
-    reads_gguf: bool = field(default=False, kw_only=True)
-    """Whether the node can store, run and plan GGUF models (`ModelCard.engines`). Earlier releases cannot."""
-    devices: Annotated[tuple[Device, ...], sized(0, MAX_DEVICES)] = field(default=(), kw_only=True)
+    uses_mtp: bool = False
+    """Whether the node may use multi-token prediction heads, by its settings."""
+    devices: Annotated[tuple[Device, ...], sized(0, MAX_DEVICES)] = ()
     """The devices that llama.cpp may use, the CPU first. Each GPU is listed once. Empty without that engine."""
-    pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = field(default=(), kw_only=True)
+    pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = ()
     """The node's memory pools other than the main one (`topology.devices`). Their reservations are in `seats`."""
-    disk_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
-    disk_total_bytes: Count = field(default=0, kw_only=True)
+    disk_total_bytes: Count = 0
     """Size of the disk that holds the model store, or 0 if unknown."""
-    disk_read_bytes_per_second: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    disk_read_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Rate of parallel reads, like those of MLX's expert cache, from the model store's disk. 0 if not measured."""
-    backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] | None = field(default=None, kw_only=True)
-    """The seats of other nodes that this node would take over.
-
-    None for earlier releases, which only copy files, and only for placements in which they have a seat.
-    """
-    helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = field(default=None, kw_only=True)
+    backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] = ()
+    """The seats of other nodes that this node would take over."""
+    helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = None
     """The helper runners that this node keeps only for other nodes' shared prefills.
 
-    Each runner's seat is in `BackupReport.standby`. None if the node takes no part in shared prefills: it runs an
-    earlier release, or `shared_prefill` is off.
+    Each runner's seat is in `BackupReport.standby`. None if the setting `shared_prefill` is off.
     """
-    on_battery: bool = field(default=False, kw_only=True)
+    on_battery: bool = False
     """Whether the machine is on battery power. If so, the node gets no optional work that only adds speed."""
-    request_sizes: Annotated[tuple[RequestSizes, ...], sized(0, MAX_REQUEST_SIZES)] = field(default=(), kw_only=True)
-    stores_cache: bool = field(default=False, kw_only=True)
-    """Whether the on-disk prefix cache is enabled for both this node and the mesh. False for earlier releases."""
-    cache_rules: CacheRules = field(default=CacheRules(), kw_only=True)
+    request_sizes: Annotated[tuple[RequestSizes, ...], sized(0, MAX_REQUEST_SIZES)] = ()
+    stores_cache: bool = False
+    """Whether the on-disk prefix cache is enabled for both this node and the mesh."""
+    cache_rules: CacheRules = field(default=CacheRules())
     """The prefix cache rules that the node has applied.
 
     Blocks pass only between nodes with equal rules, so that cleared blocks cannot come back.
     """
-    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = field(default=(), kw_only=True)
+    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = ()
     """The KV cache replicas that the node keeps up to date. Like other counters, these reports are up to 4 s old."""
-    reads_images: bool = field(default=False, kw_only=True)
-    """Whether the node's runners can serve sessions with images. Earlier releases cannot."""
-    runs_embedders: bool = field(default=False, kw_only=True)
-    """Whether the node can store, run and plan embedding models and rerankers. Earlier releases cannot."""
-    routes: bool = field(default=False, kw_only=True)
-    """Whether the node dials back, relays and accepts relayed connections (`transport.router`).
-
-    Earlier releases do not.
-    """
-    device_faults: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = field(
-        default=(), kw_only=True
-    )
+    device_faults: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = ()
     """For each device that is not used because it has failed: what happened, and what to do."""
-    model_records: ShortText | None = field(default=None, kw_only=True)
-    """A digest of the node's model records (`wire.model_records`); empty if it has none. None for earlier releases."""
-    takes_copies: bool = field(default=False, kw_only=True)
+    model_records: ShortText = ""
+    """A digest of the node's model records (`wire.model_records`); empty if it has none."""
+    takes_copies: bool = False
     """Whether the node can start and unload extra instances of a language model, which serve parallel requests.
 
-    False for earlier releases, and if `instances_per_model` is 1.
+    False if `instances_per_model` is 1.
     """
-    uses_gguf_mtp: bool = field(default=False, kw_only=True)
-    """Whether the node may use the multi-token prediction heads of GGUF files.
-
-    Earlier releases run heads only on MLX.
-    """
-    runs_hybrid_gguf: bool = field(default=False, kw_only=True)
-    """Whether the node's MLX engine runs GGUF files with linear attention. Earlier releases need llama.cpp for them."""
-    changes_key: bool = field(default=False, kw_only=True)
-    """Whether the node adopts the new mesh key after a member is removed (`wire.roster`).
-
-    False for earlier releases, and in an open mesh.
-    """
-    salts_cache: bool = field(default=False, kw_only=True)
-    """Whether the node's runners keep a separate prefix cache for each client key. Earlier releases cannot."""
-    paused: bool = field(default=False, kw_only=True)
+    paused: bool = False
     """Whether the node is paused: it is `draining`, but stays in the mesh and serves its own clients."""
-    disk_use: DiskUse | None = field(default=None, kw_only=True)
-    """The node's disk usage by purpose. Earlier releases do not report it."""
-    gpu_interruptions: Count = field(default=0, kw_only=True)
+    disk_use: DiskUse | None = None
+    """The node's disk usage by purpose. None until it is counted."""
+    gpu_interruptions: Count = 0
     """How often macOS recently interrupted the node's GPU.
 
     Each interruption halves the prefill chunk size of the instances that use this node.
     """
-    idle_ram_bytes: Count = field(default=0, kw_only=True)
-    """On a node with a discrete GPU, the RAM that llama.cpp could have used at the agent's start.
-
-    0 for earlier releases.
-    """
-    prefill_chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, kw_only=True)
-    """The node's configured prefill chunk size. 0 for earlier releases, which ignore `Placement.chunk_tokens`."""
-    rolls_back_vlm: bool = field(default=False, kw_only=True)
-    """Whether the node can roll back rejected draft tokens for models of the `vlm` extra. Earlier releases cannot."""
-    speculates: bool | None = field(default=None, kw_only=True)
-    """The node's setting `speculative_decoding`.
-
-    None: an earlier release, which ignores `Placement.auto_draft`, and gives a draft model the whole context.
-    """
-    translates_gguf: bool = field(default=False, kw_only=True)
-    """Whether the node runs GGUF files in Ollama's dialect. Earlier releases fail on them, or compute wrongly."""
-    fails_over_to_disk: bool | None = field(default=None, kw_only=True)
-    """The node's setting `failover_to_disk`. None for earlier releases, which lack `Offload.expert_slots`."""
-    compute_capability: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
-    """CUDA compute capability of MLX's GPU. 0 without an NVIDIA GPU, or if unknown, as for earlier releases."""
-    yields_prefills: bool = field(default=False, kw_only=True)
-    """Whether the node supports low-priority prefills that yield to other sessions (`OpenSession.yields`).
-
-    On earlier releases, such a prefill would delay the other sessions.
-    """
-    idle_gpu_bytes: Count | None = field(default=None, kw_only=True)
+    idle_ram_bytes: Count = 0
+    """On a node with a discrete GPU, the RAM that llama.cpp could have used at the agent's start."""
+    prefill_chunk_tokens: Annotated[int, between(1, 65536)] = PREFILL_CHUNK_TOKENS
+    """The node's configured prefill chunk size."""
+    speculates: bool = True
+    """The node's setting `speculative_decoding`."""
+    fails_over_to_disk: bool = True
+    """The node's setting `failover_to_disk`."""
+    compute_capability: Annotated[float, finite(0)] = 0.0
+    """CUDA compute capability of MLX's GPU. 0 without an NVIDIA GPU, or if unknown."""
+    idle_gpu_bytes: Count | None = None
     """The VRAM of a GPU that is unused because llama.cpp is not installed.
 
-    0: the GPU shares the RAM. None: there is no such GPU, or the node runs an earlier release.
+    0: the GPU shares the RAM. None: there is no such GPU.
     """
-    shrinks_chunks: bool = field(default=False, kw_only=True)
-    """Whether the node supports `Placement.shrinks_chunks`. Earlier releases do not."""
-    expert_cache_bytes: Count | None = field(default=None, kw_only=True)
-    """The node's setting `expert_cache_size`. None for earlier releases, which lack `Offload.expert_cache_bytes`."""
-    uses_extended_mtp: bool = field(default=False, kw_only=True)
-    """Whether the node may use the MTP heads of Qwen 4, GLM-5.3 and DeepSeek V4, and those in separate GGUF files."""
-    scores_prompts: bool = field(default=False, kw_only=True)
-    """Whether the node can score prompt tokens (`OpenSession.scores_from`). Earlier releases ignore that field."""
-    warning_topic: Annotated[str, sized(0, 64)] = field(default="", kw_only=True)
-    """What `warning` is about (`wire.warning_topics`). Releases up to 0.6.0 leave it empty."""
-    protocol_level: Count = field(default=0, kw_only=True)
-    """The `PROTOCOL_LEVEL` of the node's release. Each level includes the capabilities of the lower ones."""
-    is_idle: bool = field(default=False, kw_only=True)
+    expert_cache_bytes: Count = 0
+    """The node's setting `expert_cache_size`."""
+    warning_topic: Annotated[str, sized(0, 64)] = ""
+    """What `warning` is about (`wire.warning_topics`)."""
+    is_idle: bool = False
     """Whether the node has had no work of its own for a while. A mesh of idle nodes is dormant (`serving.dormancy`)."""
-    is_dormant: bool = field(default=False, kw_only=True)
+    is_dormant: bool = False
     """Whether the node repeats its card only rarely, and its memory figures may be stale."""
-    claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = field(default=(), kw_only=True)
-    memory_ceiling_bytes: Count = field(default=0, kw_only=True)
+    claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()
+    memory_ceiling_bytes: Count = 0
     """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
-    model_faults: Annotated[tuple[ModelFault, ...], sized(0, MAX_MODEL_FAULTS)] = field(default=(), kw_only=True)
+    model_faults: Annotated[tuple[ModelFault, ...], sized(0, MAX_MODEL_FAULTS)] = ()
 
     def avoids(self, model_digest: str, device_id: str = "") -> bool:
         """Whether a model must stay off one of llama.cpp's devices or, by default, off MLX's GPU."""
@@ -551,10 +469,6 @@ class NodeCard:
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index
         return next((each for each in self.replicas if (each.placement_id, each.seat_index) == wanted), None)
-
-    def kv_format_for(self, wanted: KvFormat) -> KvFormat:
-        """The format in which this node stores the KV cache when a placement specifies `wanted`."""
-        return wanted if self.kv_formats else "f32"
 
     @property
     def machine_id(self) -> str:
@@ -644,7 +558,7 @@ class NodeCard:
         Cut seats and standbys count too, although they reserve no memory.
         """
         own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
-        standbys = (each.standby for each in (*(self.backups or ()), *(self.helps or ())) if each.standby)
+        standbys = (each.standby for each in (*self.backups, *(self.helps or ())) if each.standby)
         return {gpu.device_id for seat in (*own, *standbys) for gpu in seat.offload.gpus}
 
     def usable_bytes(self, pool: str) -> int:

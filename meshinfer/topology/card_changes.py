@@ -46,8 +46,6 @@ class CardChanges(TypedDict, total=False):
     # mesh.mesh
     addresses: tuple[str, ...]
     leaving: bool
-    routes: bool
-    changes_key: bool
     # mesh.own_card
     warning: str
     warning_topic: str
@@ -59,7 +57,7 @@ class CardChanges(TypedDict, total=False):
     memory_promised_bytes: int
     blocked: tuple[NodeId, ...]
     # serving.seats.backups
-    backups: tuple[BackupReport, ...] | None
+    backups: tuple[BackupReport, ...]
     on_battery: bool
     # serving.seats.helping
     helps: tuple[BackupReport, ...] | None
@@ -89,7 +87,7 @@ class CardChanges(TypedDict, total=False):
     # serving.model_files.spare_layers
     disk_use: DiskUse | None
     # serving.records.registry
-    model_records: str | None
+    model_records: str
     # serving.caches.control
     stores_cache: bool
     cache_rules: CacheRules
@@ -101,7 +99,6 @@ class CardChanges(TypedDict, total=False):
     takes_copies: bool
     # serving.placement.claims
     claims: tuple[MemoryClaim, ...]
-    awaited: tuple[ModelId, ...]
     # serving.placement.request_routing
     request_sizes: tuple[RequestSizes, ...]
     # serving.pausing, and `ThisNode.start_draining` when the node leaves

@@ -15,7 +15,6 @@ from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import Device
 from meshinfer.topology.link import Coordinate, Link, distance_seconds
-from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
 
@@ -25,10 +24,9 @@ def quantise(value: float) -> float:
 
 
 def _quantised(speed: NodeSpeed) -> tuple[object, ...]:
-    """A node's speeds, rounded for the digest. Fields that earlier releases lack are omitted while empty."""
-    *earlier, attention = map(quantise, speed.numbers)
+    """A node's speeds, rounded for the digest."""
     recurrences = ((each.name, *map(quantise, each.times)) for each in speed.recurrences)
-    return (*earlier, *((attention,) if attention else ()), *recurrences)
+    return (*map(quantise, speed.numbers), *recurrences)
 
 
 def _to_milliseconds(seconds: float) -> int:
@@ -137,9 +135,7 @@ class Topology:
                     tuple(map(_speed_facts, card.speeds)),
                     card.slowdown,
                     card.mlx_channels,
-                    *(
-                        () if card.engines == (DEFAULT_ENGINE,) else (card.engines,)
-                    ),  # omitted by default, to match earlier releases' digests
+                    card.engines,
                     *card.extras,
                     *_device_facts(card),
                     *_disk_facts(card),

@@ -1,6 +1,6 @@
 """How a KV cache stores keys and values. Fewer bits hold a longer context. Recurrent states are not affected.
 
-f32: as the engine computes them: 4 bytes per element on CPUs, mostly 2 on GPUs. Earlier releases support only this.
+f32: as the engine computes them: 4 bytes per element on CPUs, mostly 2 on GPUs.
 f16: float16. Types with 2 bytes stay as they are. q8: whole numbers from -127 to 127 in groups of neighbouring
 elements, each group with a scale of its own.
 """

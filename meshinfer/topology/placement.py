@@ -20,6 +20,9 @@ from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.devices import PoolBytes
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 
+PREFILL_CHUNK_TOKENS = 512
+"""The default prefill chunk size, both for the planner and in `config.Settings`."""
+
 Strategy = Literal["pipeline", "tensor", "hybrid"]
 ChannelKind = Literal["libp2p", "mlx-ring", "mlx-jaccl"]
 DIRECT: Final = "libp2p"
@@ -116,7 +119,7 @@ The threshold is llama.cpp's `GGML_OP_OFFLOAD_MIN_BATCH`.
 The upload pays off for a prefill chunk, but a decode step would wait for gigabytes to cross PCIe.
 """
 _LATER_FIELDS = ("expert_slots", "expert_cache_bytes")
-"""The fields of `Offload` that earlier releases lack. For compatibility, ids and JSON omit them while they are 0."""
+"""The fields of `Offload` that ids and JSON omit while they are 0. Saved placements have their id, so it must not change."""
 
 
 def _id_content(offload: Offload) -> tuple[object, ...]:
@@ -212,7 +215,7 @@ class Placement:
     kv_cache: Literal["", KvFormat] = ""
     """The KV cache format, which later epochs inherit. Empty selects the default, or `q8` if memory runs short.
 
-    Not part of the id, because earlier releases drop the field. They store the cache in the type in which they compute.
+    Not part of the id.
     """
     mtp: bool = field(default=False, compare=False)
     """Whether the last stage runs a multi-token prediction head. Not part of the id.
@@ -259,7 +262,7 @@ class Placement:
     """Whether the first stage shrinks prefill chunks as the context grows, so seats reserve less for attention scores
     (`planning.costs.chunk_rule`).
 
-    Earlier releases drop the field, and reserve for the whole context. Not part of the id.
+    Not part of the id.
     """
     max_concurrency: Annotated[int, between(0, 4096)] = field(default=0, compare=False)
     """The number to which the slots may grow with demand, or 0 if a user has fixed them. Not part of the id."""
@@ -306,7 +309,7 @@ class Placement:
         return replace(self, draft=auto.model_id, mtp=auto.is_head, auto_draft=None) if auto else self
 
     def to_json(self) -> dict[str, Any]:
-        """The placement as JSON. Newer fields are omitted at their defaults: earlier releases reject unknown fields."""
+        """The placement as JSON. Optional fields are omitted at their defaults."""
         fields: dict[str, Any] = msgspec.to_builtins(self)
         fields.pop("auto_draft", None)
         fields.pop("stands_in_for", None)
@@ -339,10 +342,9 @@ class Placement:
 
     @cached_property
     def placement_id(self) -> PlacementId:
-        # The id excludes the draft model, because earlier releases drop that field and must compute the same id.
+        # Saved placements carry their id, so this must not change. That is why defaults are left out.
         seats = tuple((s.node_id, s.start, s.end, s.rank, s.ranks) for s in self.seats)
         content = (self.model_id, self.model_digest, self.layer_count, self.strategy, self.channel)
-        # Omit the default encoding, so that ids match those of the first release.
         encoding = () if self.activations == "exact" else (self.activations,)
         engine = () if self.engine == DEFAULT_ENGINE else (("engine", self.engine),)
         is_plain = all(self.engine_of(s) == self.engine and s.offload == NO_OFFLOAD for s in self.seats)

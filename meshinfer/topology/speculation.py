@@ -27,4 +27,4 @@ class SpeculationReport:
     model_proposed: Annotated[int, at_least(0)] = 0
     model_accepted: Annotated[int, at_least(0)] = 0
     obstacle: Annotated[str, sized(0, 32)] = ""
-    """Why speculative decoding is inactive, such as `NOT_FASTER`; or empty. Later releases may add other reasons."""
+    """Why speculative decoding is inactive, such as `NOT_FASTER`; or empty."""

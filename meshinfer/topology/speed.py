@@ -27,9 +27,8 @@ BLOCK_KINDS = {
 """Maps each GGUF block format to the format used when the CPU kernels are missing (`engine.mlx.gguf.blocks`)."""
 
 
-def engine_kind(kind: str, arithmetic: bool | Arithmetic) -> str:
+def engine_kind(kind: str, arithmetic: Arithmetic) -> str:
     """Format in which a node's engine holds weights of format `kind`."""
-    arithmetic = Arithmetic(arithmetic)
     if kind in BLOCK_KINDS and not arithmetic.has_kernels:
         return BLOCK_KINDS[kind]
     return "float32" if arithmetic.converts_weights and kind in FLOAT_KINDS else kind
@@ -126,7 +125,7 @@ class NodeSpeed:
     graph_seconds: Seconds = 0.0
     """Extra time per layer in a step that does not replay a captured graph. 0 if the engine captures none."""
     attention_flops_per_second: Annotated[float, between(0, 1e18)] = 0.0
-    """Compute rate of attention. Earlier releases report 0, in which case `flops_per_second` applies."""
+    """Compute rate of attention. If it is not measured, it is 0, and `flops_per_second` applies."""
     recurrences: Annotated[tuple[RecurrenceSpeed, ...], sized(0, 16)] = ()
     """Speeds of the kinds of recurrent layer that the mesh's models use. They hardly depend on the weight format."""
     all_reduce_seconds: Seconds = 0.0
@@ -222,12 +221,12 @@ FASTEST_WITHOUT_KERNELS = (5e9, 2e11)
 """Upper bounds on bytes and FLOP per second for quantised weights without the CPU kernels: MLX uses one thread."""
 
 
-def is_plausible(kind: str, speed: NodeSpeed, arithmetic: bool | Arithmetic, cores: int) -> bool:
+def is_plausible(kind: str, speed: NodeSpeed, arithmetic: Arithmetic, cores: int) -> bool:
     """Whether a measured `speed` is physically possible with this engine and core count.
 
     An impossible speed means that the timer did not cover the actual computation.
     """
-    arithmetic, count = Arithmetic(arithmetic), max(1, cores)
+    count = max(1, cores)
     if arithmetic.has_kernels:
         stream, flops = FASTEST_CORE
     elif not arithmetic.converts_weights:

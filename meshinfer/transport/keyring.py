@@ -38,6 +38,8 @@ class Keyring:
         """Called instead of `on_rejection` if this node rejoined with the current key but under its removed identity."""
         self.on_proof: Callable[[NodeId, MeshKey], None] = lambda _peer, _key: None
         """Called when a peer has proved a key, before its connection is used."""
+        self.on_other_protocol: Callable[[NodeId, int], None] = lambda _peer, _version: None
+        """Called when the handshake refuses a peer because of its protocol version."""
         self.on_change: list[Callable[[], None]] = []
         self._earlier: tuple[MeshKey, ...] = ()
 

@@ -17,7 +17,9 @@ protocol runs on the connection, each side sends two messages of fixed size over
 The proof takes two round trips. This node sends at most 54 bytes to a non-member that dials it.
 
 If the tags differ, one side may have missed the key change that follows a node's removal. After the hello, both then
-send the tags of all keys that they accept from this peer, and prove a common one. Earlier releases hang up instead.
+send the tags of all keys that they accept from this peer, and prove a common one.
+
+The hello's layout never changes, so that any two releases can tell which of them must be updated.
 
 A removed peer is offered no key, and a flag reports its removal. The hello sent to that peer carries a tag derived from
 the current key and the peer's id. If the peer can verify the tag, it already has the current join code, and needs only
@@ -33,8 +35,8 @@ from typing import Literal
 
 from meshinfer.transport.calls import Stream, read_exactly
 from meshinfer.transport.mesh_key import MeshKey
+from meshinfer.wire.codec import PROTOCOL_VERSION
 
-VERSION = 1
 _MAGIC = b"mesh"
 _HELLO = struct.Struct(">4sB8s32s")
 _MAC_BYTES, _TAG_BYTES = 32, 8
@@ -46,6 +48,15 @@ Role = Literal["dialler", "acceptor"]
 
 class NotProved(Exception):
     """The other side is not a member of this mesh or speaks another version. The text says which."""
+
+
+class OtherProtocol(NotProved):
+    """The other side speaks another protocol `version`."""
+
+    def __init__(self, version: int) -> None:
+        age, side = ("a newer", "this laptop") if version > PROTOCOL_VERSION else ("an older", "that laptop")
+        super().__init__(f"it runs {age} release of meshinfer: update {side}")
+        self.version = version
 
 
 class WasRemoved(NotProved):
@@ -78,7 +89,7 @@ async def prove_membership(
     """
     own_nonce = secrets.token_bytes(32)
     own_tag = _removal_tag(key, peer_id) if is_removed else _tag(key)
-    await channel.write(_HELLO.pack(_MAGIC, VERSION, own_tag, own_nonce))
+    await channel.write(_HELLO.pack(_MAGIC, PROTOCOL_VERSION, own_tag, own_nonce))
     peer_tag, peer_nonce = _read_hello(await _read_exactly(channel, _HELLO.size))
     if is_removed or peer_tag != own_tag:
         has_current_key = secrets.compare_digest(peer_tag, _removal_tag(key, own_id))
@@ -109,7 +120,7 @@ async def _common_key(channel: Stream, keys: Sequence[MeshKey], flags: int, *, h
         await channel.write(bytes([len(own) | flags]) + b"".join(own))
         (count,) = await read_exactly(channel, 1)
         tags = await read_exactly(channel, (count & ~_REMOVED_BIT) * _TAG_BYTES)
-    except Exception:  # noqa: BLE001 - an earlier release has hung up, which each layer of libp2p reports differently
+    except Exception:  # noqa: BLE001 - the peer has hung up, which each layer of libp2p reports differently
         count, tags = 0, b""
     if common := own.keys() & {tags[start : start + _TAG_BYTES] for start in range(0, len(tags), _TAG_BYTES)}:
         return own[min(common)]
@@ -122,19 +133,18 @@ def _read_hello(hello: bytes) -> tuple[bytes, bytes]:
     magic, version, tag, nonce = _HELLO.unpack(hello)
     if magic != _MAGIC:
         raise NotProved("it does not speak meshinfer")
-    if version != VERSION:
-        older = "this node" if version > VERSION else "the other node"
-        raise NotProved(f"it speaks version {version} of the membership proof, this node {VERSION}: update {older}")
+    if version != PROTOCOL_VERSION:
+        raise OtherProtocol(version)
     return tag, nonce
 
 
 def _mac(key: MeshKey, role: Role, transcript: tuple[bytes, ...]) -> bytes:
-    return key.mac(_PURPOSE, bytes([VERSION]), role.encode(), *transcript)
+    return key.mac(_PURPOSE, bytes([PROTOCOL_VERSION]), role.encode(), *transcript)
 
 
 async def _check(channel: Stream, key: MeshKey, role: Role, transcript: tuple[bytes, ...]) -> None:
     mac = await _read_exactly(channel, _MAC_BYTES)
-    if not key.proves(mac, _PURPOSE, bytes([VERSION]), role.encode(), *transcript):
+    if not key.proves(mac, _PURPOSE, bytes([PROTOCOL_VERSION]), role.encode(), *transcript):
         raise NotProved("it names this mesh and does not know its key")
 
 

@@ -263,7 +263,7 @@ def was_alone(home: Path, mesh_id: str) -> bool:
 
 
 def store_roster(home: Path, roster: Roster) -> None:
-    """Store `roster`, then update an outdated join code file, which earlier releases rely on. Blocks.
+    """Store `roster`, then update an outdated join code file. Blocks.
 
     Raises:
         BadInput: the home is not writable.

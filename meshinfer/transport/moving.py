@@ -1,7 +1,7 @@
 """Migrates an open channel's byte stream to another TLS connection, even if the old connection is dead.
 
 Each end counts what it has received, and keeps the last bytes that it has sent. The stream itself has no headers and no
-acknowledgements, so it stays compatible with earlier releases. The dialler opens the new connection (`transport.tls`),
+acknowledgements. The dialler opens the new connection (`transport.tls`),
 and then:
 
     dialler                                         acceptor

@@ -44,7 +44,7 @@ _GREETING = struct.Struct(f">c{_HALF}s64s")
 _ECHO = b"*"
 """In place of a relay's id, and followed by a number: asks for an echo in pieces of that many bytes.
 
-The acceptor agrees by sending its half of the token backwards. Releases up to 0.7.0 answer as to any greeting.
+The acceptor agrees by sending its half of the token backwards.
 """
 _ECHO_BYTES = 9000
 """The length of an echo at any packet size. It fills a jumbo frame."""

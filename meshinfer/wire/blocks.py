@@ -71,7 +71,7 @@ class Cursor:
     serial: Count = 0
 
 
-LIST_BLOCKS = "blocks/1"
+LIST_BLOCKS = "blocks"
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +122,7 @@ class BlockPart:
         return range(self.first_layer, self.end_layer)
 
 
-OFFER_BLOCKS = "blocks-channel/1"
+OFFER_BLOCKS = "blocks-channel"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +137,7 @@ class BlocksRequest:
     certificate_der: Annotated[bytes, sized(1, 4096)]
 
 
-BLOCK_CHUNK = "block-chunk/1"
+BLOCK_CHUNK = "block-chunk"
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ class BlockChunkRequest:
     offset: Count
 
 
-AWAIT_BLOCKS = "await-blocks/1"
+AWAIT_BLOCKS = "await-blocks"
 MAX_AWAITED_BLOCKS = 6144
 """Maximum blocks of a conversation to wait for. They cover 786,432 tokens, and their digests take 209 KB."""
 

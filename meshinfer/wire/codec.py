@@ -2,7 +2,7 @@
 
 `decode` returns a valid value of the given type or raises. The size is checked before parsing, the parser limits
 nesting and lengths, and each field has its limits in its type (`base.bounds`). Unknown fields are ignored, so that
-nodes of different versions can communicate; a missing or invalid field is an error.
+stored data outlives a deleted field; a missing or invalid field is an error.
 """
 
 from __future__ import annotations
@@ -17,6 +17,12 @@ import msgspec
 from meshinfer.base.errors import ProtocolError
 
 T = TypeVar("T")
+
+PROTOCOL_VERSION = 2
+"""The version of all messages between nodes. The handshake refuses any other, so a mesh speaks exactly one.
+
+It rises once in a release that changes a message or its meaning. Releases up to 0.9.0 speak version 1.
+"""
 
 MAX_MESSAGE_BYTES = 256 * 1024
 """Limit for a control message, between nodes and between an agent and its runners. A libp2p message must stay below 1

@@ -10,9 +10,9 @@ from meshinfer.base.wire_ids import OptionalModelId, WireNodeId, WireSessionId
 from meshinfer.topology.cache_rules import Stamp
 from meshinfer.wire.requests import Waiting
 
-COPY = "detached/copy/1"
-FIND = "detached/find/1"
-SUMMARIES = "batches/summaries/1"
+COPY = "detached/copy"
+FIND = "detached/find"
+SUMMARIES = "batches/summaries"
 
 
 def method_for(method: str, topic: str) -> str:
@@ -190,8 +190,8 @@ class RequestSummary:
     waits_for: Annotated[str, sized(0, 1024)] = ""
     error: Annotated[str, sized(0, 1024)] = ""
     """Why the journal was aborted."""
-    has_result: bool | None = None
-    """Whether the request has ended without a failure. None if the sender is release 0.8.0, which lacks this field."""
+    has_result: bool = False
+    """Whether the request has ended without a failure."""
 
 
 @dataclass(frozen=True, slots=True)

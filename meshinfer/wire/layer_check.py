@@ -13,7 +13,7 @@ from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId
 from meshinfer.topology.kv_format import KvFormat
 
-CHECK_LAYERS = "check-layers/1"
+CHECK_LAYERS = "check-layers"
 """The method with which a node is asked to check its seats of an instance: `CheckRequest` → `CheckReply`."""
 LM_HEAD = -1
 """Stands for the LM head in a list of layer indices."""

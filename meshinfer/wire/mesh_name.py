@@ -23,8 +23,6 @@ NO_NAME = ModelRecord(MESH_NAME, NAME_KEY)
 _DOMAIN = ".local"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _SCHEMES = ("http", "https")
-_FIRST_LEVEL = 1
-"""The first protocol level whose nodes answer the name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +46,6 @@ class MeshName:
 
     @property
     def record(self) -> ModelRecord:
-        # Earlier releases drop unknown fields when they forward a record, but keep all `parameters`.
         settings = ModelSettings(parameters={"scheme": self.scheme, "port": self.port})
         return ModelRecord(MESH_NAME, NAME_KEY, settings=settings, label=self.host.removesuffix(_DOMAIN))
 
@@ -66,7 +63,7 @@ def endpoints(cards: Iterable[NodeCard]) -> list[tuple[str, int]]:
     for card in cards:
         with suppress(ValueError):  # another node's URL may be malformed
             url = urlsplit(card.api_url)
-            if url.scheme in _SCHEMES and url.port and card.protocol_level >= _FIRST_LEVEL and not card.leaving:
+            if url.scheme in _SCHEMES and url.port and not card.leaving:
                 found.append((url.scheme, url.port))
     return found
 

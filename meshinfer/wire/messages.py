@@ -1,8 +1,4 @@
-"""Control messages between agents: each RPC method with its request and its reply.
-
-The version is part of a method's name (`lease/1`). A node answers `refused` to a method that it does not know,
-so that a newer peer can fall back to an older version.
-"""
+"""Control messages between agents: each RPC method with its request and its reply."""
 
 from __future__ import annotations
 
@@ -43,7 +39,7 @@ class Announcement:
     links: Annotated[tuple[Link, ...], sized(0, 256)] = ()
     suspects: Annotated[tuple[Suspicion, ...], sized(0, 64)] = ()
     more_models: Annotated[bytes, sized(0, 64 * 1024)] = b""
-    """The models and versions that exceed the card's limits (`mesh.model_overflow`). Earlier releases ignore them."""
+    """The models and versions that exceed the card's limits (`mesh.model_overflow`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +51,7 @@ class SignedAnnouncement:
     signature: Annotated[bytes, sized(1, 256)]
 
 
-VIEW_DIGESTS = "view-digests/1"
+VIEW_DIGESTS = "view-digests"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +61,7 @@ class ViewDigests:
     digests: Annotated[tuple[Annotated[bytes, sized(8, 8)], ...], sized(1, 256)]
 
 
-PULL_VIEW = "view/1"
+PULL_VIEW = "view"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,10 +81,10 @@ class ViewPulled:
     """The reply reached the size limit. The caller should ask again for the rest."""
 
 
-PING = "ping/1"
+PING = "ping"
 """The peer returns the payload unchanged. This measures the round trip of a small message and shows that the peer lives."""
 
-PING_FOR_ME = "ping-req/1"
+PING_FOR_ME = "ping-req"
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +103,7 @@ class PingedForYou:
 
 # --- placing ------------------------------------------------------------------------------------
 
-PLACE = "place/1"
+PLACE = "place"
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +147,7 @@ class Placed:
     refusals: Annotated[tuple[Refusal, ...], sized(0, 64)] = ()
 
 
-CHOICE = "choice/1"
+CHOICE = "choice"
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +165,7 @@ class ChosenPlacement:
     """Whether the choice also applies to the model's later instances, such as after an eviction or a restart."""
 
 
-LEASE = "lease/1"
+LEASE = "lease"
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,8 +201,8 @@ class LeaseAnswer:
     """If `is_deleted` is set, whether the instance was deleted for being idle rather than by a user."""
 
 
-COMMIT = "commit/1"
-RELEASE = "release/1"
+COMMIT = "commit"
+RELEASE = "release"
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +220,7 @@ class SeatRef:
     """For RELEASE: keep the seat's loaded or loading layers for a while, so that the next repair attempt can reuse them."""
 
 
-DELETE = "delete/1"
+DELETE = "delete"
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,8 +233,8 @@ class Deletion:
     """Whether the instance was deleted for being idle, not by a user. A racing request then reloads the model."""
 
 
-IDLE_TIME = "idle-time/1"
-EVICT = "evict/1"
+IDLE_TIME = "idle-time"
+EVICT = "evict"
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +266,7 @@ class Done:
 
 # --- channels -----------------------------------------------------------------------------------
 
-OPEN_CHANNEL = "channel/1"
+OPEN_CHANNEL = "channel"
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,12 +298,12 @@ class ChannelOffer:
     ticket: RouteTicket | None = None
     """Set by the dialler's own agent, which then finds a route if the process's port is blocked (`transport.router`)."""
     is_movable: bool = False
-    """The open channel can move to another path (`transport.moving`). Earlier releases cannot move a channel."""
+    """The open channel can move to another path (`transport.moving`)."""
 
 
 # --- links --------------------------------------------------------------------------------------
 
-LINK_PROBE = "link-probe/1"
+LINK_PROBE = "link-probe"
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,7 +328,7 @@ class LinkProbeOffer:
     bulk_bytes: Annotated[int, between(0, 2**40)]
 
 
-LINK_REPORT = "link-report/1"
+LINK_REPORT = "link-report"
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +344,7 @@ class LinkReport:
     caller_host: Annotated[str, sized(0, 64)] = ""
 
 
-LINKS_WANTED = "links-wanted/1"
+LINKS_WANTED = "links-wanted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -360,7 +356,7 @@ class LinksWanted:
 
 # --- models -------------------------------------------------------------------------------------
 
-TOKENIZE = "tokenize/1"
+TOKENIZE = "tokenize"
 TOKENIZE_CHUNK_BYTES = 128 * 1024
 
 
@@ -388,8 +384,8 @@ class TokenizeRequest:
     chunk: TokenizeChunk
 
 
-MODEL_INFO = "model/1"
-MODEL_CHUNK = "model-chunk/1"
+MODEL_INFO = "model"
+MODEL_CHUNK = "model-chunk"
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,7 +415,7 @@ class ModelInfo:
     lineage: Lineage = field(default="", compare=False)
 
 
-KEEP_LOADED = "keep-loaded/1"
+KEEP_LOADED = "keep-loaded"
 
 
 @dataclass(frozen=True, slots=True)
@@ -433,13 +429,13 @@ class KeepLoaded:
     seconds: Annotated[float, finite(0)]
 
 
-STAYS_LOADED = "stays-loaded/1"
+STAYS_LOADED = "stays-loaded"
 """Queries the node of an instance's first stage for how long the instance will stay loaded.
 
 Request and reply are both a `KeepLoaded`. The reply has the remaining time, capped at the request's.
 """
 
-TAKE_SHARE = "take-share/1"
+TAKE_SHARE = "take-share"
 
 
 @dataclass(frozen=True, slots=True)
@@ -469,7 +465,7 @@ class ShareTaken:
     """The files from which the node still needs data."""
 
 
-CANCEL_PULL = "cancel-pull/1"
+CANCEL_PULL = "cancel-pull"
 
 
 @dataclass(frozen=True, slots=True)
@@ -479,7 +475,7 @@ class PullCancelled:
     was_running: bool
 
 
-HUB_MODEL = "hub-model/1"
+HUB_MODEL = "hub-model"
 
 
 MAX_SMALLER_MODELS = 32
@@ -502,7 +498,7 @@ class HubModel:
     """The model card, identical to the one that a pull would produce."""
     download: HubDownload
     smaller: Annotated[tuple[SmallerModel, ...], sized(0, MAX_SMALLER_MODELS)] = ()
-    """The quantisations to offer if the model does not fit, largest first. Earlier releases list none."""
+    """The quantisations to offer if the model does not fit, largest first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -523,7 +519,7 @@ class ModelChunk:
     data: Annotated[bytes, sized(0, 192 * 1024)]
 
 
-MODEL_PIECES = "model-pieces/1"
+MODEL_PIECES = "model-pieces"
 
 
 @dataclass(frozen=True, slots=True)
@@ -557,7 +553,7 @@ class PiecesOffer:
 
 # --- the prefix cache on disk -------------------------------------------------------------------
 
-CACHE = "cache/1"
+CACHE = "cache"
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from typing import Annotated
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.wire_ids import WireModelId
 
-DELETE_COPIES = "delete-copies/1"
-CHECK_SOURCE = "check-source/1"
+DELETE_COPIES = "delete-copies"
+CHECK_SOURCE = "check-source"
 
 
 @dataclass(frozen=True, slots=True)

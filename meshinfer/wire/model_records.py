@@ -29,7 +29,7 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 
-RECORDS = "model-records/1"
+RECORDS = "model-records"
 OWN, PULLED, UNLISTED, DELETION = "own", "pulled", "unlisted", "deletion"
 LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
 KEEP_ALIVE = "keep-alive"
@@ -48,10 +48,7 @@ MAX_CLOCKS = 64
 
 
 _RECIPE, _WEIGHTS_ONLY = "chat_recipe", "weights_only"
-"""Internal settings that are stored as keys of `ModelSettings.parameters`.
-
-They cannot be separate fields, because earlier releases drop unknown fields when they forward a record.
-"""
+"""Internal settings that are stored as keys of `ModelSettings.parameters`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,7 +76,7 @@ class PrefillOpened:
     snapshots: Annotated[tuple[Count, ...], sized(0, 16)] = ()
     """The positions at which a session would take state snapshots, starting with the end of the prompt."""
     largest_chunk_tokens: Count = 0
-    """The largest chunk size, subject to `most_scores`. Earlier releases send 0, and only `chunk_tokens` applies."""
+    """The largest chunk size, subject to `most_scores`."""
     most_scores: Count = 0
     """Limit for a chunk's attention scores, counted as its length × its end position. 0 means no limit."""
 
@@ -127,7 +127,7 @@ class ChunkStored:
     session_id: WireSessionId
 
 
-ASK_HELP = "prefill-help/1"
+ASK_HELP = "prefill-help"
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +159,7 @@ class HelpReply:
     """The helping runner, or None while it is still loading."""
 
 
-COPY_BLOCKS = "copy-blocks/1"
+COPY_BLOCKS = "copy-blocks"
 
 
 @dataclass(frozen=True, slots=True)

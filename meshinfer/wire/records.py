@@ -78,8 +78,8 @@ class Sampling:
     top_k: Annotated[int, between(0, 2**31 - 1)] = 0
     """Sample only from this many most likely tokens. 0 means no limit."""
     min_p: Annotated[float, between(0, 1)] = 0.0
-    presence_penalty: Annotated[float, between(-2, 2)] = 0.0
-    frequency_penalty: Annotated[float, between(-2, 2)] = 0.0
+    presence_penalty: Annotated[float, between(-100, 100)] = 0.0
+    frequency_penalty: Annotated[float, between(-100, 100)] = 0.0
     repetition_penalty: Annotated[float, between(0, 10)] = 1.0
     logit_bias: Annotated[tuple[tuple[TokenId, Annotated[float, between(-100, 100)]], ...], sized(0, 1024)] = ()
     top_logprobs: Annotated[int, between(-1, 20)] = -1
@@ -104,11 +104,6 @@ class Sampling:
     """
     min_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
     """No stop token is sampled before this index."""
-    penalty_factor: Annotated[float, between(1, 50)] = 1.0
-    """A multiplier for the presence and frequency penalties, which allows values beyond their limit of ±2.
-
-    It is a separate field because earlier releases reject out-of-range penalties, but ignore unknown fields.
-    """
 
 
 MAX_OUTLINE_TURNS = 256
@@ -174,10 +169,7 @@ class OpenSession:
     """Whether the session may use speculative decoding. False for measurements, whose text is often repetitive."""
     outline: PromptOutline = PromptOutline()
     stores_cache: bool = False
-    """Whether the session's KV cache may be written to disk.
-
-    False from earlier releases, whose clients cannot opt out.
-    """
+    """Whether the session's KV cache may be written to disk."""
     images: PromptImages = ()
     """The images whose image ids appear in `token_ids`."""
     cache_salt: CacheSalt = ""
@@ -188,7 +180,7 @@ class OpenSession:
     takeover: Annotated[int, at_least(0)] = 0
     """Above 0, a new origin continues the session. It replaces an open session with the same id and a lower number."""
     priority: Annotated[int, between(-BATCH_PRIORITY, BATCH_PRIORITY)] = 0
-    """A session with a lower number is more urgent, and preempts others. Releases up to 0.7.0 ignore it."""
+    """A session with a lower number is more urgent, and preempts others."""
 
     @property
     def reusable_ids(self) -> tuple[int, ...]:

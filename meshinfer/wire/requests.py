@@ -50,11 +50,6 @@ class GenerateRequest:
     """What to reserve if the model has to be placed for this request."""
     deadline_seconds: float = 0.0
     """Time limit for the whole request, after which it fails with `deadline_exceeded`. 0 means no limit."""
-    least_context_tokens: int = 0
-    """Unused, and accepted only for compatibility with earlier releases.
-
-    A response continues with any KV cache pool that can hold its tokens.
-    """
     grammar: str = ""
     """The llguidance grammar that the response must match (`text.grammar.compiler`). Empty for unconstrained output."""
     is_open_ended: bool = False

@@ -30,12 +30,12 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.wire_ids import WireNodeId
 from meshinfer.wire.codec import encode
 
-ROSTER = "roster/1"
+ROSTER = "roster"
 """The RPC method that exchanges rosters. The reply is the callee's `Roster`, merged with the caller's."""
-HAND_OVER = "hand-over/1"
+HAND_OVER = "hand-over"
 """The RPC method that notifies a node of its imminent removal. The node replies once other nodes have its layers.
 
-The reply is a `HandOverReply`, or empty from release 0.8.0 and earlier.
+The reply is a `HandOverReply`.
 """
 REMOVED = "this laptop was removed from its mesh. To return, run `meshinfer join CODE` with the new code"
 
@@ -63,13 +63,14 @@ class HandOverReply:
 class RosterEntry:
     """A node that has proved that it holds the mesh key.
 
-    All fields but the id come from its card, if one was received.
+    The name and the main node come from its card, if one was received.
     """
 
     node_id: WireNodeId
     name: Annotated[str, sized(0, 128)] = ""
     main_node_id: Annotated[str, sized(0, 128)] = ""
-    changes_key: bool = False
+    protocol: Annotated[int, between(0, 255)] = 1
+    """The protocol version with which the node was last seen. Rosters that were stored by version 1 lack the field."""
 
     @property
     def machine_id(self) -> NodeId:
@@ -111,7 +112,7 @@ class Roster:
 
     @property
     def statement(self) -> bytes:
-        return encode((ROSTER, self.code, self.removed))
+        return encode(("roster/1", self.code, self.removed))  # stored rosters carry a signature of these bytes
 
     def with_members(self, members: Iterable[RosterEntry]) -> Roster:
         """The roster with `members` added, up to `MAX_MEMBERS`. An existing entry is kept if it has a name."""
@@ -121,6 +122,10 @@ class Roster:
                 by_id[each.node_id] = each
         return replace(self, members=tuple(by_id.values())[:MAX_MEMBERS])
 
+    def with_protocol(self, node: NodeId, protocol: int) -> Roster:
+        members = (replace(each, protocol=protocol) if each.node_id == node else each for each in self.members)
+        return replace(self, members=tuple(members))
+
     def without(self, nodes: Iterable[NodeId]) -> Roster:
         """The roster after the removal of these nodes. It has no code yet."""
         gone = set(nodes)
@@ -129,6 +134,11 @@ class Roster:
 
     def merged(self, other: Roster) -> Roster:
         """Merge with `other` by the rules in the module docstring. The caller must have verified its signature."""
+        result, entries = self._merged(other), sorted((*self.members, *other.members), key=lambda each: each.protocol)
+        latest = {each.node_id: each.protocol for each in entries}  # either side may have missed a laptop's update
+        return replace(result, members=tuple(replace(each, protocol=latest[each.node_id]) for each in result.members))
+
+    def _merged(self, other: Roster) -> Roster:
         if self._follows(other) or other._follows(self):
             if (self.code, self.removed) == (other.code, other.removed):
                 return self.with_members(other.members)

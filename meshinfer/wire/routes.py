@@ -15,7 +15,7 @@ Secret = Annotated[bytes, sized(32, 32)]
 
 # --- between agents -----------------------------------------------------------------------------
 
-DIAL_BACK = "dial-back/1"
+DIAL_BACK = "dial-back"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class DialBack:
     """The callee's address that the caller tried to dial. The callee prefers to dial back over the same network."""
 
 
-RELAY = "relay/1"
+RELAY = "relay"
 
 
 @dataclass(frozen=True, slots=True)

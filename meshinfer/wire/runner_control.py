@@ -32,8 +32,6 @@ class StepsInFlight:
     """True if memory for attention scores limits no stage, so prefill chunks need not shrink as the context grows."""
     compile_seconds: Annotated[float, finite(0)] = 0.0
     """How much longer than usual a step may take, because stages compile kernels for it."""
-    rolls_back: bool = field(default=False, kw_only=True)
-    """All seats can roll back recurrent states and sliding windows, for speculative decoding."""
     chunk_halvings: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
     """How many times to halve prefill chunks: the highest `NodeCard.gpu_interruptions` among the seats' nodes."""
     weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)

@@ -8,7 +8,7 @@ from typing import Annotated
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.ids import NodeId
 
-TIMED_PING = "timed-ping/1"
+TIMED_PING = "timed-ping"
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ from scripts.bench.gguf_shapes import (
 from scripts.bench.llama_bench import LlamaBench, Rates, shown
 from scripts.bench.llama_engine import answer
 from scripts.bench.tables import header, note, row, spread
-from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.releases.code import LAST_RELEASE, unpack_release
 from tests.tools.real_agents import agent_group as agents
 from tests.tools.real_agents.agent_group import AgentGroup, agent_group
 from tests.tools.real_agents.machines import OneMachine

@@ -142,7 +142,7 @@ def main() -> None:
     from scripts.bench import assets
     from scripts.bench.gguf_shapes import WHOLE_DEPTH, whole_depth_gguf
     from scripts.bench.tables import header, row, spread
-    from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+    from tests.releases.code import LAST_RELEASE, unpack_release
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="hybrid-moe", help=f"a GGUF file, or one of: {', '.join(WHOLE_DEPTH)}")

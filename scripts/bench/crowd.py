@@ -35,7 +35,7 @@ from scripts.bench.gguf_shapes import WHOLE_DEPTH, whole_depth_gguf
 from scripts.bench.rivals import free_port
 from scripts.bench.second_laptop import WORDS, PinnedLaptops
 from scripts.bench.tables import header, note, row, spread
-from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.releases.code import LAST_RELEASE, unpack_release
 from tests.tools.real_agents.agent_group import AgentGroup, agent_group, instances, wait_for
 from tests.tools.real_agents.machines import OneMachine
 

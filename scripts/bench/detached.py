@@ -28,7 +28,7 @@ from scripts.bench import assets
 from scripts.bench.failover import FREE_TOKENS, MEMORY_BYTES, PATIENCE_SECONDS, recomputed_tokens
 from scripts.bench.prefix_cache import WORDS
 from scripts.bench.tables import header, note, row, spread
-from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.releases.code import LAST_RELEASE, unpack_release
 from tests.tools.real_agents import agent_group as agents
 from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group
 from tests.tools.real_agents.machines import OneMachine

@@ -14,7 +14,6 @@ import os
 import shutil
 import sys
 import tempfile
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -88,9 +87,7 @@ def predicted_rates(card: ModelCard, context: int) -> dict[str, float]:
     speeds = tuple(KindSpeed(each.kind, each.speed) for each in report.kinds)
     node = node_card("here", holds=[(MODEL, card.digest)], computes_float32=True, keeps_weights=True, speeds=speeds)
     workload = Workload(2 * context + ANSWER_TOKENS, 1, context, ANSWER_TOKENS)
-    prediction = (
-        plan(Topology.of([replace(node, kv_formats=True)], []), card, workload, Constraints()).plans[0].prediction
-    )
+    prediction = plan(Topology.of([node], []), card, workload, Constraints()).plans[0].prediction
     return {"prefill": context / prediction.ttft_seconds, "decode": prediction.tokens_per_second_alone}
 
 

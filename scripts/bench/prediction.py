@@ -37,7 +37,7 @@ import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -47,8 +47,8 @@ from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.base.ids import ModelId
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.machine.other_programs import LOOK_SECONDS
 from meshinfer.serving.machine.speed_book import wanted_kinds
@@ -243,10 +243,7 @@ def probe_and_predict(placement: Any, nodes: Any, measure: Measure) -> Predictio
     kinds = wanted_kinds([measure.card], (), arithmetic=Arithmetic.FLOAT32_OVER_STORED)
     report = trio.run(ask_process, ProbeQuestion(tuple(kinds.items()), 0))
     speeds = tuple(KindSpeed(each.kind, each.speed) for each in report.kinds)
-    cards = [
-        replace(node_card(node_id, computes_float32=True, keeps_weights=True, speeds=speeds), kv_formats=True)
-        for node_id in nodes
-    ]
+    cards = [node_card(node_id, computes_float32=True, keeps_weights=True, speeds=speeds) for node_id in nodes]
     links = [
         Link(
             source,

@@ -28,7 +28,7 @@ from scripts.bench import assets, prefill_activations
 from scripts.bench.second_laptop import SETTLE_SECONDS, PinnedLaptops
 from scripts.bench.speculation_prompts import PROMPTS
 from scripts.bench.tables import header, note, row, spread
-from tests.releases.test_mixed_mesh import LAST_RELEASE, unpack_release
+from tests.releases.code import LAST_RELEASE, unpack_release
 from tests.tools.real_agents import agent_group as agents
 from tests.tools.real_agents.agent_group import HTTP, agent_group, instances
 

@@ -104,7 +104,7 @@ def main() -> None:
     config: Any = json.loads((directory / "config.json").read_text(encoding="utf-8"))
     layers = config.get("text_config", config).get("num_hidden_layers") or config["n_layer"]
     tokenizer = Tokenizer.from_file(str(directory / "tokenizer.json"))
-    in_flight = StepsInFlight(options.stages, options.stages, rolls_back=True)
+    in_flight = StepsInFlight(options.stages, options.stages)
     setup = Setup((layers // 2,) * (options.stages - 1), in_flight, options.delay, has_cores=False)
     pipeline = Pipeline(directory, setup, 1, layers, str(assets.pulled(options.draft)) if options.draft else "")
     origin = cast("TimedOrigin", pipeline.origin())

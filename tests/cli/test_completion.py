@@ -9,7 +9,7 @@ from subprocess import CompletedProcess
 import pytest
 from typer.testing import CliRunner, Result
 
-from meshinfer.cli import app
+from meshinfer.cli.app import app
 from meshinfer.transport.home_lock import note_api
 from tests.cli.scripted_agent import ScriptedAgent
 

@@ -167,7 +167,7 @@ class Pipeline:
         placement = replace(placement, kv_cache="f32")  # as in the reference; 16 bits can turn a near tie
         path = str(model.directory)
         self._load = LoadSeat(path, INSTANCE, 1, placement, 0, "127.0.0.1", chunk, 0, draft_path=path if drafts else "")
-        in_flight = StepsInFlight(len(seats), len(seats), rolls_back=True, prompt_padding=padding)
+        in_flight = StepsInFlight(len(seats), len(seats), prompt_padding=padding)
         self._load = replace(self._load, in_flight=in_flight)
         self._model = model
         self.steps: list[StepControl] = []

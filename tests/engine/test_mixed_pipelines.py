@@ -169,7 +169,7 @@ def test_smollm2_answers_as_on_llama_cpp_alone(
         (15,) if len(engines) == 2 else (10, 20),
         layers=30,
         activations=encoding,
-        in_flight=StepsInFlight(1, 2, rolls_back=True),
+        in_flight=StepsInFlight(1, 2),
         engines=engines,
         kv_cache=kv_format,
     )

@@ -71,11 +71,6 @@ def test_options_for_split_models_are_refused(constraints: dict[str, Any]) -> No
     assert "Leave out --layers, --strategy" in preview(SMALL, MAC, PC, **constraints).refusals[0].explanation
 
 
-def test_an_earlier_release_is_named() -> None:
-    (refusal,) = preview(SMALL, replace(MAC, runs_embedders=False)).refusals
-    assert refusal.explanation == "macbook cannot run embedding models and rerankers. Update meshinfer there."
-
-
 def test_a_posted_placement_must_be_whole() -> None:
     placement = preview(SMALL, MAC).plans[0].placement
     verdict = validate_placement(replace(placement, embedder=False), mesh(MAC, PC), SMALL)

@@ -38,16 +38,13 @@ FLAWS: dict[str, Callable[[NodeCard], NodeCard]] = {
     "busy CPU": lambda node: replace(node, computes_float32=True, keeps_weights=True, load=1.0),
     "no kernels": lambda node: replace(node, computes_float32=True, speeds=()),
     "paused": lambda node: replace(node, draining=True),
-    "release 0.6.0": lambda node: replace(node, shrinks_chunks=False),
-    "older release": lambda node: replace(node, shrinks_chunks=False, speculates=None, kv_formats=False),
 }
 SEEDS = slow_except(range(30), [*range(6), 22])
 
 
 def laptop(name: str, rng: Random) -> NodeCard:
     memory, pace = int(rng.uniform(1, 6) * GIB), rng.choice([0.1, 1, 1, 4])
-    abilities = dict.fromkeys(("kv_formats", "tensor_groups", "speculates", "fails_over_to_disk"), True)
-    node = node_card(name, memory, addresses=(f"{name}:1",), speeds=speeds(50 * pace, 1000 * pace), **abilities)
+    node = node_card(name, memory, addresses=(f"{name}:1",), speeds=speeds(50 * pace, 1000 * pace))
     return with_llama(node, cpu(memory, speeds(rng.choice([10, 90]), 500))) if rng.random() < 0.4 else node
 
 

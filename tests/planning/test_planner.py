@@ -603,10 +603,7 @@ def test_fetch_rate_is_limited_by_the_disk():
 
 def on_a_cable(bandwidth: float, **more: object) -> Topology:
     """Two nodes, neither of which can hold the model alone."""
-    cards = [
-        node_card(name, 500 * MIB, computes_float32=True, keeps_weights=True, encodes_activations=True, **more)
-        for name in ("ada", "bea")
-    ]
+    cards = [node_card(name, 500 * MIB, computes_float32=True, keeps_weights=True, **more) for name in ("ada", "bea")]
     links = [
         Link(a.node_id, b.node_id, 0.001, bandwidth_bytes_per_second=bandwidth) for a in cards for b in cards if a != b
     ]
@@ -631,17 +628,6 @@ def test_an_encoding_can_be_forced_where_activations_are_sent():
     cable, alone = on_a_cable(1e9), on_a_cable(1e9, memory_usable_bytes=8 * GIB)
     for topology, sent in ((cable, "bf16"), (alone, "exact")):
         assert plan(topology, LARGE, SMALL, Constraints(activations="bf16")).plans[0].placement.activations == sent
-
-
-def test_nodes_that_know_only_exact_activations_get_no_others():
-    cable = on_a_cable(5e5)
-    old = Topology.of([cable.nodes[0], replace(cable.nodes[1], encodes_activations=False)], cable.links)
-    assert plan(old, LARGE, SMALL, Constraints(activations="auto")).plans[0].placement.activations == "exact"
-    refused = plan(old, LARGE, SMALL, Constraints(activations="int8"))
-    assert not refused.plans
-    assert "bea knows only exact activations" in refused.refusals[0].explanation
-    encoded = plan(cable, LARGE, SMALL, Constraints(activations="int8")).plans[0].placement
-    assert isinstance(validate_placement(encoded, old, LARGE), Refusal)
 
 
 def test_nodes_without_the_engine_take_no_part():

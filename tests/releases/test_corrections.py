@@ -22,7 +22,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel
 from tests import slow_except
 from tests.real_ollama import RealOllama, ollama
-from tests.releases.test_mixed_mesh import unpack_release
+from tests.releases.code import unpack_release
 
 __all__ = ["ollama"]
 pytestmark = pytest.mark.ci

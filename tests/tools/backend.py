@@ -35,6 +35,7 @@ from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, Vis
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.control import CacheReports
+from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.records.registry import ModelRegistry
@@ -45,12 +46,15 @@ from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.wire.codec import PROTOCOL_VERSION
 from meshinfer.wire.images import ImageLayout, ImageRun
 from meshinfer.wire.interruptions import Interruption
+from meshinfer.wire.layer_check import CheckReply
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 from meshinfer.wire.roster import Roster, RosterEntry
+from meshinfer.wire.wifi import WifiReport
 from tests.tools.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
 MODEL_ID = ModelId("fake/tiny")
@@ -122,7 +126,7 @@ class FakeRoster:
 
     async def remove(self, nodes: Collection[NodeId]) -> frozenset[NodeId]:
         self.roster = replace(self.roster.without(nodes), code="new")
-        return frozenset(each.node_id for each in self.roster.members if each.changes_key) & {*NODE_IDS}
+        return frozenset(each.node_id for each in self.roster.members) & {*NODE_IDS}
 
 
 class FakeBackend:
@@ -162,7 +166,8 @@ class FakeBackend:
         self.cache = FakeCaches(self, directory)
         self.registry = ModelRegistry()
         self.pausing = FakePause()
-        members = (RosterEntry(card.node_id, card.name, changes_key=True) for card in self._topology.nodes)
+        self.detached, self.batches = DetachedRequests(), DetachedRequests()
+        members = (RosterEntry(card.node_id, card.name, protocol=PROTOCOL_VERSION) for card in self._topology.nodes)
         self.roster: FakeRoster | None = FakeRoster(Roster("first", tuple(members)))
 
     # --- state of the mesh ----------------------------------------------------------------------
@@ -221,6 +226,17 @@ class FakeBackend:
     async def usable_context(self, model_id: ModelId) -> int:
         card = await self.model_card(model_id)
         return self.context_tokens or card.max_context_tokens
+
+    async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
+        del model_id, tokens
+        return None
+
+    async def check_wifi(self) -> list[WifiReport]:
+        return []
+
+    async def check_layers(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
+        del instance_id, node_id
+        return CheckReply(())
 
     async def text_directory(self, model_id: ModelId) -> Path:
         await self.model_card(model_id)
@@ -370,10 +386,10 @@ class FakeBackend:
         self._card = replace(self._card, vision=VisionCard("mlx", TensorBytes(packed_bytes=MIB), MIB, 10**9, 20))
 
     async def image_layouts(
-        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]]
+        self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]], priority: int, key_id: str
     ) -> Sequence[ImageLayout]:
         """An image has a token for every 64 pixels of its width, between `[` and `]`. It waits for the script's `load`."""
-        del workload
+        del workload, priority, key_id
         assert (await self.model_card(model_id)).vision
         if self.script.load is not None:
             await self.script.load.wait()

@@ -74,7 +74,7 @@ class _Machine:
         else:
             usable, device = ram - 4 * GIB, gpu(0, 12 * GIB, speeds)
             card = replace(card, computes_float32=True, keeps_weights=True, speeds=_speeds("CPU"))
-        card = replace(card, memory_usable_bytes=usable * 9 // 10, kv_formats=True, tensor_groups=False)
+        card = replace(card, memory_usable_bytes=usable * 9 // 10)
         return with_llama(card, cpu(ram, _speeds("CPU")), device) if has_llama else card
 
 

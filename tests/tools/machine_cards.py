@@ -42,7 +42,7 @@ def gpu(index: int, memory_bytes: int, measured: tuple[KindSpeed, ...] = (), nam
 
 
 def _machine(name: str, usable_bytes: int, **more: Any) -> NodeCard:
-    return node_card(name, usable_bytes, runner_overhead_bytes=100 * MIB, kv_formats=True, rolls_back=True, **more)
+    return node_card(name, usable_bytes, runner_overhead_bytes=100 * MIB, **more)
 
 
 def macbook(name: str = "macbook") -> NodeCard:

@@ -107,8 +107,6 @@ class TimedMesh(Cluster):
         """Written to each node's disk: blocks without a state, and with one."""
         self.fetches_batches = False
         """Whether a fetch brings all its blocks, not only the first. Long conversations are then simulated much faster."""
-        self.tensor_groups = False
-        """Whether nodes offer them. A rank's step takes as long as that of a whole stage."""
         self._texts = random.Random(1)
         super().__init__(
             random.Random(1),
@@ -214,8 +212,6 @@ class TimedMesh(Cluster):
             card,
             speeds=speeds,
             memory_usable_bytes=laptop.memory_bytes,
-            kv_formats=True,
-            tensor_groups=self.tensor_groups,
         )
         self._speeds[card.node_id] = node_rates(card, self.model).layers
         return card

@@ -8,6 +8,7 @@ from trio.testing import memory_stream_pair
 
 from meshinfer.transport.membership_proof import NotProved, prove_membership
 from meshinfer.transport.mesh_key import MeshKey
+from meshinfer.wire.codec import PROTOCOL_VERSION
 from tests.transport.real_transports import KEY, OTHER_KEY
 
 A, B, MALLORY = b"peer a", b"peer b", b"mallory"
@@ -123,9 +124,9 @@ async def test_a_replayed_proof_is_rejected():
         (b"mesh", "hung up"),
         (b"GET / HTTP/1.1\r\nHost: somewhere.example\r\n\r\n    ", "does not speak meshinfer"),
         (bytes(200), "does not speak meshinfer"),
-        (b"mesh\x02" + bytes(40), "version 2 of the membership proof, this node 1: update this node"),
-        (b"mesh\x00" + bytes(40), "update the other node"),
-        (b"mesh\x01" + bytes(40), "another mesh"),
+        (b"mesh" + bytes([PROTOCOL_VERSION + 1]) + bytes(40), "a newer release of meshinfer: update this laptop"),
+        (b"mesh" + bytes([PROTOCOL_VERSION - 1]) + bytes(40), "an older release of meshinfer: update that laptop"),
+        (b"mesh" + bytes([PROTOCOL_VERSION]) + bytes(40), "another mesh"),
     ],
 )
 async def test_other_protocols_and_versions_are_refused_with_a_reason(sent, says):

@@ -26,7 +26,7 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.naming.model_lookup import look_up
 from meshinfer.api.parameters.request_fields import ModelName, Strict, node_named, without_nulls
-from meshinfer.base.errors import Refused, UnknownModel
+from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState, report_json
 from meshinfer.planning.failover.replicas import replica_node
@@ -44,14 +44,11 @@ class _CachedModel(TypedDict):
 
 
 class NodeCache(TypedDict):
-    """A node's prefix cache on disk: its own blocks and the replicas that it holds.
-
-    A node that runs an earlier release has the state `unsupported` and stores nothing.
-    """
+    """A node's prefix cache on disk: its own blocks and the replicas that it holds."""
 
     node_id: str
     name: str
-    state: CacheState | Literal["unsupported"]
+    state: CacheState
     size_bytes: int
     max_bytes: int
     max_age_seconds: float
@@ -161,9 +158,8 @@ class CacheApi(Endpoints):
             name = cards[node_id].name if node_id in cards else node_id
             if isinstance(report, CacheReport) and node_id in cards and cards[node_id].main_node_id:
                 continue  # the node of an additional GPU shares the main node's store
-            if isinstance(report, CacheReport | Refused):
-                found = report if isinstance(report, CacheReport) else None
-                nodes.append({"node_id": node_id, "name": name, **report_json(found, has_cleared=has_cleared)})
+            if isinstance(report, CacheReport):
+                nodes.append({"node_id": node_id, "name": name, **report_json(report, has_cleared=has_cleared)})
             else:
                 unreached.append({"node_id": node_id, "name": name, "reason": "it does not answer"})
         for member in self._backend.members() if of_mesh else ():
@@ -183,7 +179,7 @@ class CacheApi(Endpoints):
         topology = self._backend.topology()
         cards = dict(topology.by_id)
         for node_id, current in reports.items():
-            if isinstance(current, CacheReport) and current.replicas is not None and node_id in cards:
+            if isinstance(current, CacheReport) and node_id in cards:
                 cards[node_id] = replace(cards[node_id], replicas=current.replicas)
         replicas: list[ReplicaRow] = []
         for instance in self._backend.instances():

@@ -31,6 +31,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 import meshinfer
 from meshinfer.api.admin.instance_json import instance_for_guest, instance_to_json
+from meshinfer.api.admin.members import other_releases
 from meshinfer.api.admin.models import pull_json
 from meshinfer.api.admin.notices import News
 from meshinfer.api.admin.recent_requests import RecentRequests
@@ -160,6 +161,7 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
         "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
         "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
         "members": _members(backend.members(), clock_offset),
+        "other_releases": {each["node_id"]: each for each in other_releases(backend)},
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
         "warnings": {one.text: asdict(one) for one in backend.warnings()},
         **shared,

@@ -11,6 +11,7 @@ from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.admin.invitation import qr_rows
+from meshinfer.api.admin.members import OtherRelease, other_releases
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.http.body import read_json_object
@@ -53,10 +54,14 @@ class NewKey(TypedDict):
 
 
 class RemovedKey(TypedDict):
-    """A removed client key. `unreached` lists the nodes that still accept it until the removal reaches them."""
+    """A removed client key. `unreached` lists the nodes that still accept it until the removal reaches them.
+
+    It reaches those with `other_releases` only after an update.
+    """
 
     name: str
     unreached: list[str]
+    other_releases: list[OtherRelease]
 
 
 class _AddBody(Strict):
@@ -110,8 +115,9 @@ class KeysApi(Endpoints):
         roster, cards = self._backend.roster, self._backend.topology().by_id
         own = cards[self._backend.node_id].model_records
         away = [each.called for each in roster.roster.members if each.node_id not in cards] if roster else []
-        behind = [card.name for card in cards.values() if card.model_records not in {None, own}]
-        return JSONResponse({"name": found[0].label, "unreached": sorted(away + behind)})
+        behind = [card.name for card in cards.values() if card.model_records != own]
+        releases = other_releases(self._backend)
+        return JSONResponse({"name": found[0].label, "unreached": sorted(away + behind), "other_releases": releases})
 
     def _named(self, name: str) -> list[ModelRecord]:
         keys = valid_keys(self._backend.registry.records)

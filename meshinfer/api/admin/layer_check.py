@@ -16,7 +16,6 @@ from meshinfer.base.errors import MeshinferError, Refused, UnknownInstance
 from meshinfer.base.ids import NodeId
 
 if TYPE_CHECKING:
-    from meshinfer.serving.machine.layer_checks import LayerChecks
     from meshinfer.wire.layer_check import CheckedPart, DeviceReport
 
 
@@ -73,9 +72,7 @@ class LayerCheckApi(Endpoints):
         """Compare the instance's devices with the CPU, on one layer of each kind. Take the model off a faulty GPU."""
         named = request.path_params["instance_id"]
         instance = next((each for each in self._backend.instances() if each.instance_id == named), None)
-        # Only the backend of a running agent can check layers, so the attribute may be missing.
-        checks: LayerChecks | None = getattr(self._backend, "layer_checks", None)
-        if instance is None or checks is None:
+        if instance is None:
             raise UnknownInstance(
                 f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
             )
@@ -87,11 +84,9 @@ class LayerCheckApi(Endpoints):
 
         async def ask(node_id: NodeId) -> None:
             try:
-                reply = await checks.self_test(instance.instance_id, node_id)
+                reply = await self._backend.check_layers(instance.instance_id, node_id)
                 nodes[node_id]["devices"] = list(map(_device_json, reply.reports))
                 nodes[node_id]["error"] = "" if reply.reports else "it no longer runs this model"
-            except Refused:
-                nodes[node_id]["error"] = "it runs an earlier release"
             except MeshinferError as error:
                 nodes[node_id]["error"] = error.what
 

@@ -18,6 +18,7 @@ from meshinfer.api.http.validation import validated
 from meshinfer.api.parameters.request_fields import Strict, without_nulls
 from meshinfer.base.errors import NotFound, Refused
 from meshinfer.base.ids import ModelId, NodeId, nodes_named
+from meshinfer.wire.codec import PROTOCOL_VERSION
 from meshinfer.wire.roster import RosterEntry
 
 _MAX_BODY_BYTES = 4096
@@ -26,9 +27,8 @@ _MAX_BODY_BYTES = 4096
 class MemberRow(TypedDict):
     """A laptop that has joined the mesh.
 
-    `needs_code` is true if the laptop would need the new join code after a mesh key change, because its release is not
-    known to update the key automatically. `was_removed` is true if it has rejoined with a removed identity, which
-    release 0.3.0 allowed.
+    `was_removed` is true if it has rejoined with a removed identity, which release 0.3.0 allowed. Such a laptop
+    `needs_code`: it must be given the new join code if it is away during a change of the mesh key.
     """
 
     node_id: str
@@ -38,15 +38,27 @@ class MemberRow(TypedDict):
     was_removed: bool
 
 
+class OtherRelease(TypedDict):
+    """A member that speaks another protocol version, and so counts as away. `is_newer`: this laptop must update."""
+
+    node_id: str
+    name: str
+    is_newer: bool
+    summary: str
+    remedy: str
+
+
 class MembersAnswer(TypedDict):
     members: list[MemberRow]
+    other_releases: list[OtherRelease]
 
 
 class RemovalPreview(TypedDict):
     """The consequences of removing a laptop.
 
     `needed_by` lists the models that cannot run without the laptop, and `from_disk` the models that would read experts
-    from disk. `need_code` lists the other members that would need the new join code.
+    from disk. `need_code` lists the other members that would need the new join code. Members with
+    `other_releases` would trust the laptop until they meet an updated member again.
     """
 
     node_id: str
@@ -55,6 +67,7 @@ class RemovalPreview(TypedDict):
     needed_by: list[str]
     from_disk: list[str]
     need_code: list[str]
+    other_releases: list[OtherRelease]
 
 
 class RemovalAnswer(TypedDict):
@@ -71,6 +84,7 @@ class RemovalAnswer(TypedDict):
     away: list[str]
     need_code: list[str]
     only_copies: int | None
+    other_releases: list[OtherRelease]
 
 
 class PauseAnswer(TypedDict):
@@ -98,6 +112,24 @@ class _PauseBody(Strict):
     """Duration of the pause. By default, the node stays paused until it is resumed."""
 
 
+def other_releases(backend: Backend) -> list[OtherRelease]:
+    """The absent laptops of the roster that were last seen with another protocol version."""
+    members, present = backend.roster.roster.members if backend.roster else (), backend.topology().by_id
+    absent = (each for each in members if each.node_id not in present and not each.main_node_id)
+    return [_other_release(each) for each in absent if each.protocol != PROTOCOL_VERSION]
+
+
+def _other_release(member: RosterEntry) -> OtherRelease:
+    name, is_newer = member.called, member.protocol > PROTOCOL_VERSION
+    if is_newer:
+        summary = f"{name} runs a newer meshinfer, and cannot work with this laptop"
+        remedy = f"update this laptop; without internet, run `meshinfer share` on {name} and its line here"
+    else:
+        summary = f"{name} was last seen with an older meshinfer, and cannot work with this laptop"
+        remedy = f"update {name}; without internet, run `meshinfer share` here and its line there"
+    return {"node_id": member.node_id, "name": name, "is_newer": is_newer, "summary": summary, "remedy": remedy}
+
+
 class MembersApi(Endpoints):
     """The routes below /members, and /pause."""
 
@@ -114,25 +146,27 @@ class MembersApi(Endpoints):
                 "node_id": node,
                 "name": each.called,
                 "is_present": node in present,
-                "needs_code": not each.changes_key,
+                "needs_code": node in returned,
                 "was_removed": node in returned,
             }
             for node, each in self._laptops().items()
         ]
-        return JSONResponse({"members": rows})
+        return JSONResponse({"members": rows, "other_releases": other_releases(self._backend)})
 
     @route("GET", "/members/{node:path}", answer=RemovalPreview)
     async def _preview(self, request: Request) -> Response:
         """Preview the consequences of removing a laptop."""
         member = self._to_remove(request.path_params["node"])
         others = (each for each in self._laptops().values() if each != member)
+        releases = [each for each in other_releases(self._backend) if each["node_id"] != member.node_id]
         return JSONResponse(
             {
                 "node_id": member.node_id,
                 "name": member.called,
                 "is_present": member.node_id in self._backend.topology().by_id,
                 **await self._models_without(member.node_id, takes_files=True),
-                "need_code": [each.called for each in others if not each.changes_key],
+                "need_code": [each.called for each in others if each.node_id in self._roster().roster.returned_ids],
+                "other_releases": releases,
             }
         )
 
@@ -151,9 +185,10 @@ class MembersApi(Endpoints):
             "away": [],
             "need_code": [],
             "only_copies": only_copies,
+            "other_releases": other_releases(self._backend),
         }
         for node, each in self._laptops().items():
-            catches_up = each.changes_key and node not in roster.roster.returned_ids
+            catches_up = node not in roster.roster.returned_ids
             answer["updated" if node in updated else "away" if catches_up else "need_code"].append(each.called)
         return JSONResponse(answer)
 

@@ -27,9 +27,9 @@ def placement_to_json(placement: Placement) -> dict[str, Any]:
     fields.pop("snapshots", None)  # derived from the free memory when the placement is posted
     fields.pop("needed_tokens", None)  # derived from the requests that the instance serves
     if not placement.mtp:
-        fields.pop("mtp", None)  # earlier releases do not accept this field
+        fields.pop("mtp", None)
     if not placement.draft:
-        fields.pop("draft", None)  # earlier releases do not accept this field
+        fields.pop("draft", None)
     return {"placement_id": placement.placement_id, **fields}
 
 

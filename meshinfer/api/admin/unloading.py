@@ -13,7 +13,6 @@ from meshinfer.api.batches.objects import models_needed_by
 from meshinfer.base.errors import PeerLost, Refused, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import format_list
-from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.instances import Instance
 from meshinfer.wire.detached import RequestSummary, SummariesRequest
 from meshinfer.wire.records import BATCH_PRIORITY, priority_class
@@ -36,11 +35,9 @@ async def batches_needing(backend: Backend, model_id: str) -> list[NeedingBatch]
 
 
 async def _batches_with(backend: Backend, matches: Callable[[dict[str, str]], bool]) -> list[NeedingBatch]:
-    batches: DetachedRequests | None = getattr(backend, "batches", None)
     summaries: list[RequestSummary] = []
-    if batches is not None:
-        with suppress(PeerLost):  # this node has just started, and has not met the others yet
-            summaries = await batches.summaries(SummariesRequest(""))
+    with suppress(PeerLost):  # this node has just started, and has not met the others yet
+        summaries = await backend.batches.summaries(SummariesRequest(""))
     batch_ids = [f"batch_{each.header.request_id}" for each in summaries if matches(models_needed_by(each))]
     return [{"batch_id": each, "command": f"meshinfer batch cancel {each}"} for each in batch_ids]
 

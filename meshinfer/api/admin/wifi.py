@@ -52,6 +52,4 @@ class WifiApi(Endpoints):
     async def _check(self, request: Request) -> Response:
         """Check whether this node's Wi-Fi links doze or pause periodically. Takes 8 to 30 s if it has any."""
         del request
-        # Only the backend of a running agent can check Wi-Fi links, so the attribute may be missing.
-        check = getattr(self._backend, "check_wifi", None)
-        return JSONResponse({"links": [asdict(each) for each in await check()] if check else []})
+        return JSONResponse({"links": [asdict(each) for each in await self._backend.check_wifi()]})

@@ -24,16 +24,12 @@ class BatchObstacles:
     """Decides whether a batch's request failed for a temporary reason, or because it can never fit into the mesh."""
 
     find: Callable[[int], Awaitable[NoRoom | None]]
-    """`ServingBackend.context_obstacle` for the request's model."""
+    """`Backend.context_obstacle` for the request's model."""
 
     @classmethod
     def of(cls, backend: Backend, model_id: ModelId, priority: int) -> BatchObstacles | None:
-        """Return None unless the request belongs to a batch and the backend has `context_obstacle`.
-
-        Backends that were written for release 0.8.0 lack that method.
-        """
-        find = getattr(backend, "context_obstacle", None)
-        return cls(partial(find, model_id)) if find and priority >= BATCH_PRIORITY else None
+        """Return None unless the request belongs to a batch."""
+        return cls(partial(backend.context_obstacle, model_id)) if priority >= BATCH_PRIORITY else None
 
     async def explained(self, error: MeshinferError) -> MeshinferError:
         """Return `error`, or a replacement whose `reason` tells the batch whether waiting can help."""

@@ -169,19 +169,6 @@ def with_sampling(request: GenerationInput, options: SamplingOptions) -> Generat
     )
 
 
-def with_penalty_factor(sampling: Mapping[str, Any]) -> dict[str, Any]:
-    """Fit the presence and frequency penalties into the wire format's range of -2 to 2.
-
-    Ollama allows larger penalties. They are scaled down, and `penalty_factor` carries the multiplier that restores
-    them.
-    """
-    penalties = {name: sampling.get(name, 0.0) for name in ("presence_penalty", "frequency_penalty")}
-    if (largest := max(map(abs, penalties.values()))) <= 2:
-        return dict(sampling)
-    scaled = {name: 2 * (value / largest) for name, value in penalties.items()}
-    return {**sampling, **scaled, "penalty_factor": largest / 2}
-
-
 def first_budget(*given: Any) -> int | None:
     """Return the first valid thinking budget (a non-negative int) among the values, or None."""
     return next((each for each in given if type(each) is int and each >= 0), None)

@@ -31,10 +31,8 @@ _TOKEN_SECONDS = 7 * 86400
 """Covers a phone that is locked for a weekend, and clocks that differ by days. Raising it prolongs an unused token."""
 
 _PREFIX = f"{KEY_PREFIX}page."
-"""Starts like a client's key, so that every release rejects an invalid token instead of ignoring it as a placeholder."""
+"""Starts like a client's key, so that an invalid token is rejected instead of being ignored as a placeholder."""
 _TOKEN = re.compile(rf"{re.escape(_PREFIX)}([0-9a-f]{{{ID_DIGITS}}})\.([0-9]{{1,16}})\.[0-9a-f]+")
-_PROTOCOL_LEVEL = 1
-"""The lowest level of a node that accepts tokens."""
 
 
 class FailoverTokens:
@@ -106,7 +104,7 @@ class FailoverApi(Endpoints):
             "others": [
                 {"node_id": card.node_id, "name": card.name, "url": card.api_url}
                 for card in topology.nodes
-                if card.node_id != own and card.api_url and card.protocol_level >= _PROTOCOL_LEVEL and not card.leaving
+                if card.node_id != own and card.api_url and not card.leaving
             ],
         }
         return JSONResponse(answer, headers={"cache-control": "no-store"})

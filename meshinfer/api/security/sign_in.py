@@ -23,7 +23,7 @@ of the host and origin at which the browser signed in, and is valid for no other
     TOKEN~SIGNATURE_OF_HOST~SIGNATURE_OF_ORIGIN
 
 After a sign-in with a client key, the token contains that key's id. Its signature uses a different purpose label from
-the owner's, so earlier releases reject it. The cookie also carries a signature of the client key's full hash. In the
+the owner's. The cookie also carries a signature of the client key's full hash. In the
 last row, that hash is the only secret. It does not suffice for an open API, because removed members know it.
 """
 

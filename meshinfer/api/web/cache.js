@@ -8,7 +8,7 @@ import { nodeTime, useLive } from "./live.js";
 import { usePolled } from "./polling.js";
 import { Problem, useAction } from "./problem.js";
 
-const STATES = { off_for_node: "off", off_for_mesh: "off for the mesh", unsupported: "none: older release" };
+const STATES = { off_for_node: "off", off_for_mesh: "off for the mesh" };
 
 export function Cache() {
   const { nodes, nodeId } = useLive();

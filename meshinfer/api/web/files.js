@@ -19,7 +19,6 @@ export async function readDocument(file, name, takesImages, signal, pages) {
   const { text, images, notices, sections } = await ask()
     .catch(async (error) => (!signal.aborted && !error.status && (await findEntry()) === "reached" ? ask() : Promise.reject(error)))
     .catch((error) => Promise.reject(failure(error, name)));
-  if (pages && !sections) throw failure({ status: 404 }, name); // an earlier release ignores the choice
   const size = sizeOf({ text });
   if (size > MOST_TEXT_BYTES) {
     const advice = fitting({ name, sections, pages }, MOST_TEXT_BYTES / size)?.sentence ?? "Add a part of it.";
@@ -53,11 +52,9 @@ export function fitting({ name, sections = [], pages: chosen = "" }, share) {
 
 function failure({ status, message }, name) {
   if (status === 400 || status === 413) return new Error(message.includes(name) ? message : `${name}: ${message}`);
-  const { reached, isAway } = entryState();
+  const { reached } = entryState();
   const laptop = reached?.name ?? "the laptop";
-  // An earlier release may refuse a client's request for an unknown route before it looks for the route.
-  const isOlder = status === 404 || status === 405 || (status === 403 && isAway);
-  const cause = !status ? `${laptop} is not responding.` : isOlder ? `${laptop} runs an older release. Update meshinfer there, or paste the text.` : message;
+  const cause = !status ? `${laptop} is not responding.` : message;
   return Object.assign(new Error(`${name} was not read: ${cause}`), { mayRetry: true });
 }
 

@@ -30,6 +30,7 @@ let state = {
   nodes: {},
   links: {},
   members: {},
+  other_releases: {},
   instances: {},
   interruptions: {},
   models: {},

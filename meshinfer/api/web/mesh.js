@@ -26,10 +26,10 @@ function gpuFaults(node) {
 }
 
 export function Mesh() {
-  const { nodes, instances, news, nodeId, version, warnings } = useLive();
+  const { nodes, instances, news, version, warnings, other_releases: otherReleases } = useLive();
   const cards = Object.values(nodes);
   const memory = cards.reduce((sum, node) => sum + node.memory_bytes, 0);
-  const troubles = Object.keys(warnings).length + cards.filter((node) => node.warning || gpuFaults(node).length || node.version !== nodes[nodeId]?.version).length;
+  const troubles = Object.keys(warnings).length + Object.keys(otherReleases).length + cards.filter((node) => node.warning || gpuFaults(node).length).length;
   const toDetails = () => document.getElementById("mesh-details").scrollIntoView();
   const mixed = new Set(cards.map(system)).size > 1;
   return html`<div class="stage">
@@ -42,7 +42,8 @@ export function Mesh() {
   </div>
   <div class="page" id="mesh-details">
     <${Warnings} />
-    ${inOrder(nodes).map((id) => html`<${Troubles} key=${id} node=${nodes[id]} own=${nodes[nodeId]} />`)}
+    ${Object.values(otherReleases).map(({ node_id: id, summary, remedy }) => html`<${Problem} key=${id} error=${{ message: `${summary}. ${remedy[0].toUpperCase()}${remedy.slice(1)}.` }} role=${null} />`)}
+    ${inOrder(nodes).map((id) => html`<${Troubles} key=${id} node=${nodes[id]} />`)}
     <${Away} />
     <${Losses} />
     <section>
@@ -80,12 +81,10 @@ export function Mesh() {
 
 const system = (node) => (node?.platform ?? "").split(" ")[0].replace("Darwin", "macOS");
 
-function Troubles({ node, own }) {
-  const update = `It has version ${node.version}, and this node ${own?.version}. Run \`meshinfer share\` on the newer one, and the line that it prints on the other.`;
+function Troubles({ node }) {
   return html`
     ${node.warning && html`<${Problem} error=${{ message: `${node.name}: ${node.warning}` }} role=${null} />`}
-    ${gpuFaults(node).map((fault) => html`<${Problem} error=${{ message: `${node.name}: ${fault}` }} role=${null} />`)}
-    ${node.version !== own?.version && html`<${Problem} error=${{ message: update }} sentence=${`${node.name} runs another version of meshinfer.`} role=${null} />`}`;
+    ${gpuFaults(node).map((fault) => html`<${Problem} error=${{ message: `${node.name}: ${fault}` }} role=${null} />`)}`;
 }
 
 /** Describe how many layers of each model a node runs, as in "12 of Llama-3.2-1B". */

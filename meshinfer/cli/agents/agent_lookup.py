@@ -146,10 +146,9 @@ def in_other_programs(url: str, api_key: str) -> list[dict[str, Any]]:
 
 
 def running_batches(url: str, api_key: str) -> list[dict[str, Any]]:
-    """The mesh's running batches. Release 0.8.0 ignores `max_ended`, and lists all."""
-    with suppress(MeshinferError):  # releases up to 0.7.0 have no batches
-        listed = get(url, api_key, "/v1/batches", {"limit": 10_000, "max_ended": 0})["data"]
-        return [each for each in listed if each["status"] in {"validating", "in_progress"}]
+    """The mesh's running batches."""
+    with suppress(MeshinferError):  # they are unknown while the node has not met the others yet
+        return get(url, api_key, "/v1/batches", {"limit": 10_000, "max_ended": 0})["data"]
     return []
 
 

@@ -109,13 +109,13 @@ def _has_lost_the_lan(home: Path, url: str) -> bool:
 
 def lan_refusal(url: str, api_key: str) -> str:
     """The agent's warning that the system denies it local network access; empty if there is none or it does not respond."""
-    from meshinfer.wire.warning_topics import WarningTopic, topic_of_node
+    from meshinfer.wire.warning_topics import WarningTopic
 
     try:
         own = get(url, api_key, "/topology")["nodes"].get(get(url, api_key, "/node_id"), {})
     except MeshinferError:
         return ""
-    return printable(own.get("warning", "")) if topic_of_node(own) == WarningTopic.LAN_ACCESS else ""
+    return printable(own.get("warning", "")) if own.get("warning_topic") == WarningTopic.LAN_ACCESS else ""
 
 
 def runs_in_background(home: Path) -> bool:

@@ -199,7 +199,7 @@ def has_format(placement: PlacementAnswer, kv_cache: str | None) -> bool:
 
 
 def engine_fields(engine: str | None, experts_on_disk: bool = False) -> PlaceFields:
-    """The request fields for the engine options. Defaults are omitted, because older agents lack these fields."""
+    """The request fields for the engine options."""
     return given(engine=None if engine == "auto" else engine, experts_on_disk=experts_on_disk or None)
 
 
@@ -210,13 +210,7 @@ def has_engine(placement: PlacementAnswer, engines: PlaceFields) -> bool:
 
 
 def kv_cache_note(placement: PlacementAnswer, kv_cache: str | None) -> str:
-    """Return a note for the user about an unexpected KV cache format, or an empty string.
-
-    A format is unexpected if it differs from the requested `kv_cache`, or if it is 8-bit and the user did not request
-    that.
-    """
-    if not has_format(placement, kv_cache):
-        return f"Its KV cache is not {kv_cache}: a node with an earlier release of meshinfer has placed it."
+    """Return a note for the user about an 8-bit KV cache that the user did not request, or an empty string."""
     if placement.get("kv_cache") == "q8" and kv_cache != "q8":
         return "Its KV cache has 8 bits, which saves memory and can change tokens; `--kv-cache f16` asks for 16."
     return ""
@@ -232,7 +226,7 @@ def _met_by(body: PlaceFields, running: PlacementAnswer) -> PlaceFields:
 
 def is_same_placement(placement: PlacementAnswer, wanted: Any) -> bool:
     """Whether a running placement matches every field of `wanted` except the placement id."""
-    usual = {"activations": "exact", "kv_cache": ""}  # defaults for fields that earlier releases omit
+    usual = {"activations": "exact", "kv_cache": ""}  # the defaults of fields that may be omitted
     running = {**usual, **placement}
     if wanted.get("auto_draft"):  # an automatic draft is chosen again at each load, so ignore its fields
         wanted = {key: value for key, value in wanted.items() if key not in {"auto_draft", "draft", "mtp"}}

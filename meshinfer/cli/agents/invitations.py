@@ -54,10 +54,10 @@ def own_addresses(home: Path) -> tuple[str, ...]:
 def warn_of_removal(home: Path) -> None:
     """Warn that the stored join code is outdated if the agent reports that it was removed from the mesh."""
     from meshinfer.wire.roster import REMOVED
-    from meshinfer.wire.warning_topics import WarningTopic, topic_of_node
+    from meshinfer.wire.warning_topics import WarningTopic
 
     node = _own_node(home)
-    if node and topic_of_node(node) == WarningTopic.REMOVED:
+    if node and node.get("warning_topic") == WarningTopic.REMOVED:
         warn(with_home(f"This code is outdated: {REMOVED}.", home))
 
 

@@ -243,11 +243,9 @@ def _workbench(
     """Yield a `Workbench` on a running or new agent, and the `wanted` placements with their ids resolved."""
     from meshinfer.cli.bench.agent import agent_for
     from meshinfer.cli.bench.placing import placement_named, workbench
-    from meshinfer.cli.bench.requests import check_version
 
     api, home, api_key = where
     with _progress() as tell, terminate_as_interrupt(), agent_for(model, api, home, api_key, tell) as agent:
-        check_version(agent.url, api_key)
         model = mesh_model(agent.url, api_key, model)
         placements = [placement_named(agent, model, side) if isinstance(side, str) else side for side in wanted]
         with workbench(agent, model, tell, engines) as bench:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -133,7 +133,7 @@ class Workbench:
             raise BadInput(
                 f"{self.model} cannot have an expert cache of {format_bytes(size_bytes)}",
                 expected="a size that holds one token's experts and fits the VRAM, with as much RAM free",
-                do="try another size, and update any laptop that runs an earlier release",
+                do="try another size",
             )
         return [plain, cached]
 
@@ -246,9 +246,8 @@ def placement_named(agent: Agent, model: str, placement_id: str) -> PlacementAns
     instances = get(agent.url, agent.api_key, "/instance")["instances"]
     previews = get(agent.url, agent.api_key, "/instance/previews", {"model_id": model})["previews"]
     candidates = [each["placement"] for each in (*instances, *previews) if each["model_id"] == model]
-    with suppress(MeshinferError):  # agents of earlier releases lack this route
-        shown = get(agent.url, agent.api_key, "/instance/previews/latest")["placements"]
-        candidates += [each for each in shown if each["model_id"] == model]
+    shown = get(agent.url, agent.api_key, "/instance/previews/latest")["placements"]
+    candidates += [each for each in shown if each["model_id"] == model]
     found = {
         each["placement_id"]: each for each in candidates if each and each["placement_id"].startswith(placement_id)
     }

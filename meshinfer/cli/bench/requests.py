@@ -12,34 +12,17 @@ from typing import Any
 import httpx
 import trio
 
-from meshinfer import __version__
 from meshinfer.base.errors import PeerLost, ProtocolError, only_error_in
 from meshinfer.cli.agent_client import (
     answer_of,
     checked_event,
     client_options,
     explained_errors,
-    http_client,
 )
 from meshinfer.cli.bench.figures import MeasuredAnswer
 from meshinfer.cli.bench.points import Point
 
 PATH = "/bench/completions"
-
-
-def check_version(url: str, api_key: str) -> None:
-    """Raises ProtocolError if the agent's version has no endpoint for measurements."""
-    with explained_errors(url), http_client(url, api_key) as client:
-        # If the endpoint exists, it rejects this empty request without running anything.
-        response = client.post(PATH, json={})
-    if response.status_code in {404, 405}:
-        raise ProtocolError(
-            f"the agent at {url} has no {PATH}: it is of another version",
-            expected=f"meshinfer {__version__}",
-            do="install the same version on all nodes, and start that agent again",
-        )
-    if response.status_code == 401:
-        answer_of(response, url)
 
 
 def ask_at_once(

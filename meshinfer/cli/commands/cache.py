@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,7 +17,7 @@ from urllib.parse import urlencode
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.units import format_bytes, format_layers, format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
 from meshinfer.cli.agents.agent_lookup import agent_url, home_names, mesh_names
@@ -44,7 +43,7 @@ if TYPE_CHECKING:
 
 app = App(rich_markup_mode="markdown")
 
-_STATES = {"on": "on", "off_for_node": "off", "off_for_mesh": "off for the mesh", "unsupported": "none: older release"}
+_STATES = {"on": "on", "off_for_node": "off", "off_for_mesh": "off for the mesh"}
 _FOLLOW_LATER = "No agent runs here. The other nodes follow when this one joins them again."
 _ONLY_HERE = "This laptop has not run in its new mesh yet, so no other laptop is cleared."
 _BATCHES_DELETED = "The mesh's batches and their results were deleted too."
@@ -213,11 +212,7 @@ def _target(api: str | None, api_key: str, home: Path | None) -> _Target:
 def _has_batches(target: _Target) -> bool:
     if target.url is None:
         return stores_batches(target.home)
-    with suppress(MeshinferError):  # an agent of an earlier release has no such route
-        for path in ("/v1/batches", "/v1/files"):
-            if get(target.url, target.api_key, path, {"limit": 1})["data"]:
-                return True
-    return False
+    return any(get(target.url, target.api_key, path, {"limit": 1})["data"] for path in ("/v1/batches", "/v1/files"))
 
 
 def _cached_model(target: _Target, name: str) -> str:

@@ -41,9 +41,6 @@ from meshinfer.cli.conversation.dragged_files import files_named, named_shares
 from meshinfer.cli.conversation.long_documents import advising_pages
 from meshinfer.cli.conversation.prompt_images import refuse_missing_images, user_message
 from meshinfer.cli.conversation.streaming import (
-    CONTINUATION_TOKENS,
-    REPAIR,
-    Answer,
     Dials,
     Message,
     Page,
@@ -79,7 +76,6 @@ from meshinfer.system.terminal import has_input, is_terminal
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
-__all__ = ["CONTINUATION_TOKENS", "REPAIR", "Answer", "Dials", "Message", "Page", "ask_model", "chat", "run"]
 
 _Prompt = Annotated[
     list[str] | None,

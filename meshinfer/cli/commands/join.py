@@ -52,7 +52,7 @@ def join(
     warn_of_wsl_nat()
     if before not in {None, joined.code}:
         _say_what_stays(place, home)
-    if (url := api_of(place)) and _follows_invitations(place, joined.code.reveal()):
+    if (url := api_of(place)) and _agents_invitation(place).get("join_code") == joined.code.reveal():
         err.print("Stored. The running agent is already in this mesh.")
         _report_others(url, home, joined.addresses)
         return
@@ -104,15 +104,6 @@ def _agents_invitation(home: Path) -> InvitationAnswer | dict[str, str]:
         with suppress(MeshinferError):
             return post(url, api_key_of(home), "/invitation", {})
     return {}
-
-
-def _follows_invitations(home: Path, code: str) -> bool:
-    """Whether the running agent needs no restart to join the mesh of `code`.
-
-    It must already be in that mesh, and be of a release that dials the addresses of a stored invitation.
-    """
-    own = _agents_invitation(home)
-    return "invitation" in own and own["join_code"] == code
 
 
 def _report_others(url: str, home: Path | None, addresses: Sequence[str]) -> None:

@@ -14,6 +14,7 @@ from meshinfer.cli.agent_client import delete, get, post
 from meshinfer.cli.agents.agent_lookup import agent_url
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption
 from meshinfer.cli.output.access_texts import NAME_RISK, TUNNEL_RISK
+from meshinfer.cli.output.mesh_texts import warn_of_late_removal
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, warn, with_home
 from meshinfer.system.terminal import keeps_unicode
 
@@ -95,5 +96,6 @@ def remove(
         print_json(answer)
         return
     err.print(printable(f"Removed the key {answer['name']}."), soft_wrap=True)
-    if answer["unreached"]:
-        warn(f"It still works at {', '.join(answer['unreached'])}, until that is in contact with the mesh again.")
+    if away := [name for name in answer["unreached"] if all(name != each["name"] for each in answer["other_releases"])]:
+        warn(f"It still works at {', '.join(away)}, until that is in contact with the mesh again.")
+    warn_of_late_removal(answer["other_releases"], "that key")

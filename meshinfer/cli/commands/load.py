@@ -89,7 +89,6 @@ def load(
     with Steps() as steps:
         if placement is None:
             body = {"model_id": model, "context": context, "concurrency": concurrency, "strategy": strategy}
-            # Send these fields only if set, because agents of earlier releases lack them.
             body |= given(draft=draft, channel=channel, kv_cache=kv_cache)
             engines = engine_fields(engine, experts_on_disk)
             body |= engines | _node_fields(url, api_key, nodes or [], layers or [])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 from urllib.parse import quote
 
 import typer
@@ -14,12 +14,9 @@ from meshinfer.base.units import format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, request_and_wait
 from meshinfer.cli.agents.agent_lookup import agent_url
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, duration
-from meshinfer.cli.output.mesh_texts import warn_of_models
+from meshinfer.cli.output.mesh_texts import warn_of_late_removal, warn_of_models
 from meshinfer.cli.output.terminal import err, print_json, printable, warn, with_home
 from meshinfer.system.terminal import is_terminal
-
-if TYPE_CHECKING:
-    from meshinfer.api.admin.members import RemovalPreview
 
 _YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 _MOVING = "moving layers to other nodes, finishing responses …"
@@ -81,8 +78,9 @@ def remove(
     except (NoAgent, NotFound) as error:  # in other tools `remove` deletes a model, so mention `rm`
         advice = filter(None, (error.do, "To delete a model, use `meshinfer rm MODEL`"))
         raise MeshinferError(error.what, do=". ".join(advice), **error.facts) from None
-    _warn_of(preview)
+    warn_of_models(preview, preview["name"])
     if not yes:
+        warn_of_late_removal(preview["other_releases"], preview["name"])
         if not is_terminal(sys.stdin):
             raise BadInput(f"removing {preview['name']} changes the join code", do="confirm that with --yes")
         _confirm(f"Remove {preview['name']} and change the join code?")
@@ -92,20 +90,15 @@ def remove(
         print_json(answer)
         return
     _say(f"Removed {answer['name']}. The old code admits no new laptop; `meshinfer invite` shows the new one.", home)
-    if answer["away"]:
-        _say(f"Away, and updated on return: {', '.join(answer['away'])}.", home)
-    if (only_copies := answer.get("only_copies")) is None:
+    if away := [name for name in answer["away"] if all(name != each["name"] for each in answer["other_releases"])]:
+        _say(f"Away, and updated on return: {', '.join(away)}.", home)
+    warn_of_late_removal(answer["other_releases"], answer["name"])
+    if (only_copies := answer["only_copies"]) is None:
         _say(f"{answer['name']} keeps its copies of files and batches. Any that only it has are not in the mesh.", home)
     elif only_copies:
         warn(f"No other laptop took {only_copies} files, batches or responses. They stay only on {answer['name']}.")
     if answer["need_code"]:
         warn(f"Run `meshinfer join CODE` on {', '.join(answer['need_code'])}, with the new code.")
-
-
-def _warn_of(preview: RemovalPreview) -> None:
-    warn_of_models(preview, preview["name"])
-    if preview["need_code"]:
-        warn(f"Last seen with an earlier release, and will need the new code: {', '.join(preview['need_code'])}.")
 
 
 def _confirm(question: str) -> None:

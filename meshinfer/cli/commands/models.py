@@ -140,7 +140,7 @@ def list_models(
 def _choice_fields(chosen: ChosenForm) -> dict[str, Any]:
     """The fields that `models list` shows for the chosen model format.
 
-    The speed prediction is absent if the model is already stored, or if the agent is of an older release.
+    The speed prediction is absent if the model is already stored.
     """
     if chosen.runs is None:
         return {"form": chosen.form}

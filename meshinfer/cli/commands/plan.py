@@ -342,7 +342,7 @@ def _speed(prediction: PredictionAnswer, with_concurrency: bool) -> str:
 
 
 def _short_refusal(refusals: list[PreviewAnswer], nodes: Nodes) -> list[str]:
-    """The cause and remedy of the first refusal, or all full texts if an older agent sends no summary."""
+    """The cause and remedy of the first refusal, or all full texts if it has no summary."""
     if not (refusals and (summary := refusals[0].get("summary"))):
         return told_once(refusals, nodes)
     return [f"{each.removesuffix('.')}." for each in (summary, refusals[0].get("remedy")) if each]
@@ -390,7 +390,7 @@ def reserved(preview: PreviewAnswer) -> str:
         return ""
     formats = {each.get("kv_cache") for each in preview.get("memory", ())}
     kv_format = formats.pop() if len(formats) == 1 else preview.get("kv_cache")
-    stored = f" in {kv_format}" if kv_format else ""  # agents of earlier releases report no format
+    stored = f" in {kv_format}" if kv_format else ""
     return f"KV cache for {cache_tokens(placement):,} tokens{stored}  "
 
 
@@ -413,8 +413,7 @@ def other_formats(preview: PreviewAnswer, nodes: Nodes) -> list[str]:
     names = ", ".join(dict.fromkeys(name_of(node_id, nodes) for node_id in others))
     if others and all("pools" in each for each in preview["memory"] if each["node_id"] in others):
         return [f"KV cache in f16 on {names}: llama.cpp has no 8 bits for this model's heads"]
-    why = "an earlier release of meshinfer, or a model with its own cache"
-    return [f"KV cache as computed (float32 on a CPU) on {names}: {why}"] if others else []
+    return [f"KV cache as computed (float32 on a CPU) on {names}: the model has its own cache"] if others else []
 
 
 def short_id(preview: PreviewAnswer) -> str:

@@ -31,13 +31,14 @@ from meshinfer.cli.output.mesh_texts import (
     remark_lines,
     round_trip,
     short,
-    versions,
+    version_text,
     without_cpu_name,
 )
 from meshinfer.cli.output.progress import load_text, transfer_text, waiting_text
 from meshinfer.cli.output.terminal import Paragraph, Table, err, out, print_json, printable, with_home, without_details
 
 if TYPE_CHECKING:
+    from meshinfer.api.admin.members import OtherRelease
     from meshinfer.api.admin.plan_schemas import FailoverAnswer, RemarkAnswer
     from meshinfer.api.admin.schemas import (
         AwaitedNode,
@@ -80,12 +81,18 @@ def status(
     instances, awaited = loaded["instances"], loaded.get("waiting_for", [])
     here = get(url, api_key, "/node_id")
     at_risk = get(url, api_key, "/topology/losses")
-    remarks: dict[str, list[RemarkAnswer]] = {}
-    with suppress(MeshinferError):  # agents of earlier releases lack this route
-        remarks = get(url, api_key, "/topology/remarks")["remarks"] if instances else {}
+    remarks: dict[str, list[RemarkAnswer]] = get(url, api_key, "/topology/remarks")["remarks"] if instances else {}
     access, batches = access_of(url, api_key), running_batches(url, api_key)
+    releases: list[OtherRelease] = []
+    with suppress(MeshinferError):  # an open mesh has no roster
+        releases = get(url, api_key, "/members")["other_releases"]
     if as_json:
-        more = {"remarks": remarks, "access": access, **({"batches": batches} if batches else {})}
+        more = {
+            "remarks": remarks,
+            "access": access,
+            "other_releases": releases,
+            **({"batches": batches} if batches else {}),
+        }
         print_json({"node_id": here, "topology": topology, **loaded, **at_risk, **more})
         return
     extras, held = loaded.get("extra_ids", ()), list[str]()
@@ -105,6 +112,10 @@ def status(
         held=held,
     )
     out.print(shown, crop=False)
+    for each in releases:
+        out.print(
+            "", Paragraph(f"{each['summary']}. {each['remedy'][0].upper()}{each['remedy'][1:]}.", "red"), crop=False
+        )
     if batches:
         out.print("", *(Paragraph(_batch_line(each), "yellow" * bool(each.get("waiting_for"))) for each in batches))
     lost = {model: each for model, each in at_risk.get("lost_layers", {}).items() if not waiting_text(model, awaited)}
@@ -149,7 +160,7 @@ def mesh(
     nodes = topology["nodes"]
     parts: list[RenderableType] = [nodes_table(nodes, instances, here, verbose=verbose)]
     if verbose or not has_one_version(nodes):
-        parts += ["", versions(nodes)]
+        parts += ["", Text(version_text(nodes), style="dim")]
     for node_id, node in nodes.items():
         if warning := node.get("warning"):
             parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {warning}", "red")]
@@ -175,7 +186,7 @@ def mesh(
         parts += ["", *map(Paragraph, interruption_lines(interruptions, home))]
     reported = {each["model_id"] for each in interruptions}
     # Also list models that wait for a missing node but have no interruption report. That happens before the recovery
-    # step is known, and with agents of older releases.
+    # step is known.
     for each in awaited:
         why = "paused" if nodes.get(each["node_id"], {}).get("paused") else "missing"
         missing = f"{each['name']}, {why} for {format_wait(each['missing_seconds'])}"
@@ -239,7 +250,7 @@ def nodes_table(nodes: Nodes, instances: list[InstanceAnswer], here: str = "", *
 
 
 def disk_table(nodes: Nodes) -> Table:
-    """A table of each node's disk use by purpose. Nodes of earlier releases report none, and are omitted."""
+    """A table of each node's disk use by purpose. Nodes that have not counted it yet are omitted."""
     table = Table("ON DISK", *_DISK_COLUMNS.values(), right=tuple(_DISK_COLUMNS.values()))
     for node_id, node in nodes.items():
         if use := node.get("disk_use"):

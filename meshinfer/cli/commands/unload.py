@@ -107,7 +107,7 @@ def _forget_load(url: str, api_key: str, model: str) -> dict[str, Any]:
 
     Otherwise a model that was evicted or did not fit would be loaded again when the agent restarts.
     """
-    with suppress(MeshinferError):  # agents of earlier releases do not save loads
+    with suppress(MeshinferError):  # the model or its load is unknown
         stored = mesh_model(url, api_key, model)
         return delete(url, api_key, f"/loads/{quote(stored)}")
     return {}

@@ -141,9 +141,9 @@ def _checks(
 
 
 def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list[Finding]:
+    from meshinfer.base.build import build_version
     from meshinfer.cli.doctor import machine, mesh, network
     from meshinfer.cli.doctor.wifi import wifi_findings
-    from meshinfer.mesh.own_card import build_version
     from meshinfer.system.network.local_network import agent_in_wsl, is_guest_agent
     from meshinfer.transport.addresses import vpn_interfaces
 
@@ -160,13 +160,11 @@ def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list
     own = state["changed"]["nodes"].get(state["node_id"])
     if not api and own and is_guest_agent(own.get("platform", "")):
         found.insert(0, network.finding_of("agent", agent_in_wsl(urlsplit(url).port or 0)))
-    with suppress(MeshinferError):  # an older agent has no such route
-        found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
+    found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
     with suppress(MeshinferError):  # fails in an open mesh, which keeps no member list
         found += mesh.returned_members(get(url, api_key, "/members")["members"])
     if len(state["changed"]["nodes"]) > 1:
-        with suppress(MeshinferError):  # an older agent has no such route
-            found += wifi_findings(get(url, api_key, "/topology/wifi")["links"], state["changed"]["nodes"])
+        found += wifi_findings(get(url, api_key, "/topology/wifi")["links"], state["changed"]["nodes"])
     return found + mesh.open_laptops(access_of(url, api_key))
 
 

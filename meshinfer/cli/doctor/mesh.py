@@ -9,17 +9,15 @@ from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.output.access_texts import access_lines, is_answered
 from meshinfer.cli.output.mesh_texts import (
-    SAME_VERSION,
     gpu_faults,
     name_of,
     removal,
     round_trip,
-    version_text,
     without_cpu_name,
 )
 from meshinfer.planning.reports.preview_texts import layers_lost
 from meshinfer.serving.reachability import allow_runners
-from meshinfer.wire.warning_topics import NETWORK_TOPICS, WarningTopic, topic_of_node, warning_topic
+from meshinfer.wire.warning_topics import NETWORK_TOPICS, WarningTopic
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.mesh_name import NameAnswer
@@ -52,16 +50,15 @@ def findings(
     here, now, sections = state["node_id"], state["time"], state["changed"]
     nodes: Nodes = sections["nodes"]
     # This node was removed from the mesh, so do not report its peers as unreachable.
-    if topic_of_node(nodes.get(here, {})) == WarningTopic.REMOVED:
+    if nodes.get(here, {}).get("warning_topic") == WarningTopic.REMOVED:
         return [_agent(here, nodes, installed), _warning(nodes[here], is_alone=True)]
-    found = [_agent(here, nodes, installed)]
+    found, releases = [_agent(here, nodes, installed)], sections["other_releases"]
     # Skip the advice for a lone node if absent members or interruptions already explain why it is alone.
-    if len(nodes) > 1 or not (sections["members"] or sections.get("interruptions")):
+    if len(nodes) > 1 or not (sections["members"] or releases or sections.get("interruptions")):
         found += _nodes(here, nodes, sections["links"], tuple(tunnels))
-    if len({node["version"] for node in nodes.values()}) > 1:
-        found.append(Finding("versions", version_text(nodes), SAME_VERSION, "notice"))
+    found += [Finding("versions", each["summary"], each["remedy"], "bad") for each in releases.values()]
     for node_id, member in sections["members"].items():
-        if member["state"] in _AWAY:
+        if member["state"] in _AWAY and node_id not in releases:
             name = member["name"] or name_of(node_id, nodes)
             ago = format_wait(max(0.0, now - member["since"]))
             text = f"{name} {_AWAY[member['state']]}, since {ago}: {member['cause']}"
@@ -80,7 +77,7 @@ def findings(
         _warning(node, is_alone=len(nodes) == 1)
         for node_id, node in nodes.items()
         if node.get("warning")
-        and not (has_checked_firewall and node_id == here and topic_of_node(node) == WarningTopic.FIREWALL)
+        and not (has_checked_firewall and node_id == here and node.get("warning_topic") == WarningTopic.FIREWALL)
     ]
     faults = [(node_id, fault) for node_id, node in nodes.items() for fault in node.get("device_faults", ())]
     for node_id, fault in faults:
@@ -102,7 +99,7 @@ def findings(
     # Add the agent's logged warnings, except those already reported above from the nodes' cards.
     known = " ".join([*(one.text for one in found), *(fault for node in nodes.values() for fault in gpu_faults(node))])
     for warning in sections["warnings"].values():
-        topic = warning_topic(warning["text"], warning.get("topic"))
+        topic = warning.get("topic")
         if warning["text"] not in known and topic not in _ON_CARDS:
             ago = format_wait(max(0.0, now - warning["last"]))
             found.append(Finding("warning", f"{ago} ago: {warning['text']}", state="notice"))
@@ -133,8 +130,7 @@ def returned_members(members: Iterable[Mapping[str, Any]]) -> list[Finding]:
             "members",
             f"{each['name']} was removed and has returned with the same identity, so a lost laptop with that identity "
             "may have the join code",
-            f"update all laptops, run `meshinfer remove {each['node_id'][-8:]}` on another one, and join {each['name']} "
-            "with the new code",
+            f"run `meshinfer remove {each['node_id'][-8:]}` on another one, and join {each['name']} with the new code",
             "notice",
         )
         for each in members
@@ -143,22 +139,24 @@ def returned_members(members: Iterable[Mapping[str, Any]]) -> list[Finding]:
 
 
 def _warning(node: Mapping[str, Any], *, is_alone: bool) -> Finding:
-    if topic_of_node(node) == WarningTopic.NO_PATH:
+    if node.get("warning_topic") == WarningTopic.NO_PATH:
         text, _, do = node["warning"].rpartition(". ")
         return Finding("firewall", text, do, "bad")
-    if topic_of_node(node) in {WarningTopic.STALLED_LINK, WarningTopic.SMALL_PACKETS}:
+    if node.get("warning_topic") in {WarningTopic.STALLED_LINK, WarningTopic.SMALL_PACKETS}:
         text, _, do = node["warning"].rpartition(". ")
-        return Finding("network", text, do, "bad" if topic_of_node(node) == WarningTopic.STALLED_LINK else "notice")
-    if topic_of_node(node) == WarningTopic.FIREWALL:
+        return Finding(
+            "network", text, do, "bad" if node.get("warning_topic") == WarningTopic.STALLED_LINK else "notice"
+        )
+    if node.get("warning_topic") == WarningTopic.FIREWALL:
         text, _, do = node["warning"].rpartition(". ")
         return Finding("firewall", f"{node['name']}: {text}", do, "bad" if is_alone else "notice")
-    if topic_of_node(node) == WarningTopic.LAN_ACCESS:
+    if node.get("warning_topic") == WarningTopic.LAN_ACCESS:
         text, _, do = node["warning"].partition(". ")
         return Finding("network", f"{node['name']}: {text}", do, "bad")
-    if topic_of_node(node) == WarningTopic.MESH_NAME:
+    if node.get("warning_topic") == WarningTopic.MESH_NAME:
         text, _, do = node["warning"].rpartition(". ")
         return Finding("name", f"{node['name']}: {text}", do, "bad")
-    if topic_of_node(node) in {WarningTopic.STORED_FILES, WarningTopic.ONE_COPY}:
+    if node.get("warning_topic") in {WarningTopic.STORED_FILES, WarningTopic.ONE_COPY}:
         return Finding("files", f"{node['name']}: {node['warning']}", state="notice")
     return Finding("node", f"{node['name']}: {node['warning']}", state="bad")
 
@@ -187,7 +185,7 @@ def _nodes(here: str, nodes: Nodes, links: Mapping[str, Any], tunnels: tuple[str
             )
             for node_id in others
         ]
-    if topic_of_node(nodes.get(here, {})) in NETWORK_TOPICS:
+    if nodes.get(here, {}).get("warning_topic") in NETWORK_TOPICS:
         return []  # the node's own warning already names the cause
     do = (
         "if others run in this network, compare `meshinfer invite` on both; networks that filter multicast, as many "
@@ -212,7 +210,7 @@ def _models(sections: Mapping[str, Any]) -> list[Finding]:
         ]
     awaited = {model: one["name"] for one in sections["members"].values() for model in one.get("awaited_by", ())}
     reports = sections.get("interruptions", {})
-    # This text is the fallback for agents of earlier releases, which send no interruption reports.
+    # A model has no interruption report until its next step is known.
     texts = {model: f"{model} is waiting for {name}" for model, name in awaited.items()}
     texts |= {model: one["text"].removesuffix(".") for model, one in reports.items()}
     going_on = {model for model, one in reports.items() if one["next_step"] != "wait"}

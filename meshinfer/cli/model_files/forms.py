@@ -123,7 +123,7 @@ def with_form(
     def choose() -> ChosenForm | None:
         with err.status(f"planning {printable(alias)} …"):
             found = chosen_forms(url, api_key, home, alias, _ENGINE_FOR.get(wanted, ""), experts_on_disk).get(alias)
-        # Verify the choice, because agents of earlier releases ignore the `engine` and `experts_on_disk` options.
+        # A stored model is returned whatever the options are.
         suits = found and wanted in {"", found.form} and (found.suits_disk or not experts_on_disk)
         return found if suits else None
 
@@ -224,7 +224,7 @@ def _offer_for_stored(
 
 
 def _confirm(chosen: ChosenForm, extra: str, question: str) -> bool:
-    _print_note(chosen.offer or chosen.note)  # agents of earlier releases send no `offer`
+    _print_note(chosen.offer or chosen.note)
     if extra == LLAMA:
         _print_note("If no prebuilt llama.cpp suits this machine, it is compiled, which takes some minutes.")
     return typer.confirm(printable(question), default=chosen.tokens_per_second >= LEAST_TOKENS_PER_SECOND, err=True)

@@ -17,7 +17,7 @@ from meshinfer.system.hardware.cpu import usable_cores
 from meshinfer.system.hardware.gpu_drivers import largest_gpu_bytes
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.host import gpu_api, has_symbol_interposition
-from meshinfer.topology.card import PROTOCOL_LEVEL, NodeCard
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
 
 
@@ -37,7 +37,6 @@ def own_card(home: Path | None) -> NodeCard:
         # Assume a GPU, because a GPU build is installed only if it finds one.
         if uses_gpus and installed_backend() not in {None, "cpu"}:
             devices.append(Device("GPU", "", "", total, shares_ram=True))
-    uses_mtp = settings.mtp and settings.speculative_decoding
     card = NodeCard(
         node_id=NodeId(THIS_MACHINE),
         incarnation=0,
@@ -60,18 +59,11 @@ def own_card(home: Path | None) -> NodeCard:
         models=store_of(home).held(),
         engines=engines,
         extras=extras,
-        kv_formats=True,
-        reads_gguf=True,
-        protocol_level=PROTOCOL_LEVEL,
         fails_over_to_disk=settings.failover_to_disk,
         devices=tuple(devices),
-        rolls_back=True,
-        shrinks_chunks=True,
         expert_cache_bytes=settings.expert_cache_bytes,
-        runs_hybrid_gguf=True,
-        uses_mtp=uses_mtp,
-        uses_extended_mtp=uses_mtp,
-        uses_gguf_mtp=uses_mtp,
+        speculates=settings.speculative_decoding,
+        uses_mtp=settings.mtp and settings.speculative_decoding,
         prefill_chunk_tokens=settings.prefill_chunk_tokens,
         idle_gpu_bytes=largest_gpu_bytes() if uses_gpus and not has_gpu else None,
     )

@@ -22,7 +22,7 @@ TUNNEL_RISK = (
 
 
 def access_of(url: str, api_key: str) -> NameAnswer:
-    """The mesh's name and its open laptops. Agents of earlier releases report none."""
+    """The mesh's name and its open laptops."""
     with suppress(MeshinferError):
         return get(url, api_key, "/name")
     return {"name": None, "url": None, "laptops": []}
@@ -47,8 +47,7 @@ def name_lines(access: NameAnswer) -> list[str]:
     if not access["laptops"]:
         lines.append("No laptop answers it yet. Run `meshinfer open` on each one that should.")
     lines += [
-        f"{each['name']} is open at {each['url']}, but does not answer the name: that needs the same scheme and port, "
-        "and a release after 0.7.0."
+        f"{each['name']} is open at {each['url']}, but does not answer the name: that needs the same scheme and port."
         for each in access["laptops"]
         if not each["answers"]
     ]

@@ -16,12 +16,12 @@ from meshinfer.base.units import format_layers, format_rate, format_seconds
 from meshinfer.cli.output.terminal import Paragraph, printable, warn, with_home
 
 if TYPE_CHECKING:
+    from meshinfer.api.admin.members import OtherRelease
     from meshinfer.api.admin.plan_schemas import FailoverAnswer, RemarkAnswer
     from meshinfer.api.admin.schemas import InterruptionAnswer, LinkAnswer, LostModels, Nodes
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
-SAME_VERSION = "Update all nodes to the same one"
 _MOST_REMARKS = 5
 
 
@@ -38,22 +38,22 @@ def remark_lines(remarks: list[RemarkAnswer]) -> list[str]:
     return [*(each["explanation"] for each in ranked[:_MOST_REMARKS]), *rest]
 
 
-def versions(nodes: Nodes) -> Text:
-    """A line with the nodes' meshinfer versions, and advice to update if they differ."""
-    if has_one_version(nodes):
-        return Text(version_text(nodes), style="dim")
-    return Text(f"{version_text(nodes)}. {SAME_VERSION}", style="yellow")
+def warn_of_late_removal(releases: Iterable[OtherRelease], removed: str) -> None:
+    """Name the laptops to which a removal cannot be sent, because they speak another protocol version."""
+    for each in releases:
+        age, update = ("a newer", "this laptop is updated") if each["is_newer"] else ("an older", "its update")
+        warn(f"{each['name']} has {age} meshinfer, and trusts {removed} until {update}.")
 
 
 def has_one_version(nodes: Nodes) -> bool:
-    return len({node.get("version") or "" for node in nodes.values()}) <= 1
+    return len({node["version"] for node in nodes.values()}) <= 1
 
 
 def version_text(nodes: Nodes) -> str:
-    """Describe the nodes' meshinfer versions. Agents of the first release report none, and appear as "unknown"."""
+    """Describe the nodes' meshinfer versions."""
     running: dict[str, list[str]] = {}
     for node_id, node in nodes.items():
-        running.setdefault(printable(node.get("version") or "unknown"), []).append(name_of(node_id, nodes))
+        running.setdefault(printable(node["version"]), []).append(name_of(node_id, nodes))
     if len(running) == 1:
         return f"meshinfer {next(iter(running))}"
     each = "; ".join(f"{version} on {', '.join(names)}" for version, names in running.items())
@@ -160,7 +160,7 @@ def short(node_id: str) -> str:
 
 
 def name_of(node_id: str, nodes: Mapping[str, Named]) -> str:
-    """A node's display name. If nodes share a name, as earlier releases allow, the end of the id is appended."""
+    """A node's display name. If nodes share a name, as they do until one is renamed, the end of the id is appended."""
     if (node := nodes.get(node_id)) is None:
         return short(node_id)
     is_shared = sum(each["name"] == node["name"] for each in nodes.values()) > 1

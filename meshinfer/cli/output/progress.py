@@ -145,7 +145,5 @@ def _last_to_arrive(instance: InstanceAnswer, url: str, api_key: str) -> list[st
     ]
     if not waits:
         return []
-    seconds, last = max(waits, key=lambda wait: wait[0])
-    # Agents of earlier releases do not estimate the load's remaining time, so show the transfer's instead.
-    left = "" if "seconds_left" in instance else f", {format_wait(seconds)} left"
-    return [f"{printable(last['node_name'])} gets {format_bytes(last['total_bytes'])}{left}"]
+    _, last = max(waits, key=lambda wait: wait[0])
+    return [f"{printable(last['node_name'])} gets {format_bytes(last['total_bytes'])}"]

@@ -9,7 +9,7 @@ Errors are adapted for display in two ways:
   that raise errors do not know that option. Commands for other machines stay unchanged. They are recognised by a
   following "on" or "there", as in "`meshinfer models pull x` on a node".
 - Without `--verbose`, only an error's summary is shown. The full text may contain seats, epochs and instance ids,
-  which logs need. If an error has no summary, as from a node of another version, those terms are reworded instead.
+  which logs need. If an error has no summary, those terms are reworded instead.
 """
 
 from __future__ import annotations
@@ -32,13 +32,11 @@ from rich.segment import Segment
 from rich.styled import Styled
 from rich.text import Text
 
-from meshinfer.base.display import CONTROL
-from meshinfer.base.display import printable as printable  # noqa: PLC0414 - a released name
+from meshinfer.base.display import CONTROL, printable
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.output.word_wrap import broken
 from meshinfer.config import default_home
 from meshinfer.system.terminal import command_line, enable_escapes, is_terminal, keeps_unicode
-from meshinfer.system.terminal import use_any_encoding as use_any_encoding  # noqa: PLC0414 - a released name
 
 _UNFOLDED_COLUMNS = 10_000
 """The line width of redirected output. It is large enough to prevent wrapping, as grep needs whole lines."""

@@ -104,8 +104,8 @@ def _processors_of(sampling: Sampling) -> _Processors:
         bias=make(logit_bias=dict(sampling.logit_bias)),
         on_all=make(repetition_penalty=None if neutral else sampling.repetition_penalty),
         on_answer=make(
-            presence_penalty=sampling.presence_penalty * sampling.penalty_factor,
-            frequency_penalty=sampling.frequency_penalty * sampling.penalty_factor,
+            presence_penalty=sampling.presence_penalty,
+            frequency_penalty=sampling.frequency_penalty,
         ),
     )
 

@@ -6,7 +6,7 @@ port of the next laptop in the pipeline.
 
 Any frame keeps a radio awake, so filler bypasses the mesh's connections, and no program reads it. It therefore cannot
 be mistaken for progress or a heartbeat, fill a buffer, or wait for a runner's GIL. It also keeps the receiver awake,
-which helps relays and nodes of earlier releases, because those send no filler.
+which helps relays, because those send no filler.
 """
 
 from __future__ import annotations

@@ -170,10 +170,7 @@ class WifiCheck:
         await self._watch.run()
 
     async def check(self) -> list[WifiReport]:
-        """Check the direct links that use Wi-Fi, which takes 8 to 30 s if there are any.
-
-        Earlier releases refuse the pings, and are left out.
-        """
+        """Check the direct links that use Wi-Fi, which takes 8 to 30 s if there are any."""
         async with self._one_check:
             links = await self._wifi_links()
             is_quiet = self._is_quiet()

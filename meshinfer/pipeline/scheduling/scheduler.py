@@ -125,8 +125,7 @@ class Scheduler:
             self._in_flight.chunk_halvings,
             self._in_flight.chunk_cost,
         )
-        all_can_drop = stage.is_truncatable or len(placement.seats) == 1 or self._in_flight.rolls_back
-        speculates = self._in_flight.speculates and stage.can_speculate and all_can_drop
+        speculates = self._in_flight.speculates and stage.can_speculate
         self._batches = MicroBatches(
             self._in_flight.micro_batches,
             prompts_at_once=PROMPTS_AT_ONCE,

@@ -26,7 +26,6 @@ _LEAST_GAIN = 1.05
 """The predicted gain in throughput for which the slots are doubled. Each doubling also slows every response."""
 _LEAST_SLOT_TOKENS = 128
 """The smallest share of the KV pool that is worth a slot."""
-_PROTOCOL_LEVEL = 2
 
 
 def with_all_slots(placement: Placement) -> Placement:
@@ -80,7 +79,7 @@ def best_extra_slots(
     """
     nodes = [topology.by_id[node_id] for node_id in placement.node_ids]
     # A runner that has been in one MLX distributed group would have to load again for a new epoch.
-    if placement.channel != DIRECT or any(node.protocol_level < _PROTOCOL_LEVEL for node in nodes):
+    if placement.channel != DIRECT:
         return placement.extra_slots
     most = min(placement.max_concurrency, placement.pool_tokens // max(_LEAST_SLOT_TOKENS, session_tokens))
     if LLAMA_ENGINE in placement.engines:

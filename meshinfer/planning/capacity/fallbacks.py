@@ -155,11 +155,10 @@ def _choose_encoder(query: PlanQuery, search: Search) -> Preview:
     if workload.images and not runs_already:
         query = replace(query, running=None)
     without = replace(query, card=with_vision(card, wanted=False))
-    current = [node for node in query.allowed_nodes if node.reads_images] or query.allowed_nodes
-    forced = (engine,) if engine else ()
-    if why := vision.why_impossible(query.topology, card, current, current, forced):
+    nodes, forced = query.allowed_nodes, (engine,) if engine else ()
+    if why := vision.why_impossible(query.topology, card, nodes, forced):
         if workload.images:
-            extra = vision.missing_extra(card, current, current, forced)
+            extra = vision.missing_extra(card, nodes, forced)
             return preview_texts.refused("build", why, missing_extra=extra)
         return vision.for_text_only(search(without), why)
     seeing = search(replace(query, card=with_vision(card, wanted=True)))
@@ -210,7 +209,7 @@ def _choose_disk_experts(query: PlanQuery, search: Search) -> Preview:
     card, constraints = query.card, query.constraints
     is_permitted = constraints.disk_experts == "now"
     in_memory = search(query.constrained(disk_experts="last") if is_permitted else query)
-    slots = slot_counts(card, query.topology.nodes)
+    slots = slot_counts(card)
     if not (slots or (LLAMA_ENGINE in engines_of(card) and any(it.experts for it in card.layers))):
         return in_memory
     best = in_memory
@@ -286,8 +285,6 @@ def _choose_kv_format(query: PlanQuery, search: Search) -> Preview:
     if query.constraints.kv_cache != "auto":
         return search(query)
     usual = search(query.constrained(kv_cache=""))
-    if not any(node.kv_formats for node in query.topology.nodes):
-        return usual
     in_8_bits = search(query.constrained(kv_cache="q8"))
     if usual.plans and not spares_slow_node(in_8_bits, usual):
         return usual
@@ -346,8 +343,7 @@ def trimmed(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], ch
 
     This is for placements that did not come from a search: user-supplied, repaired or resized ones.
     """
-    shrinks = any(node.shrinks_chunks for node in nodes if node.node_id == placement.seats[0].node_id)
-    largest, placement = placement.chunk_tokens, replace(with_usual_chunk(placement), shrinks_chunks=shrinks)
+    largest, placement = placement.chunk_tokens, replace(with_usual_chunk(placement), shrinks_chunks=True)
     for row in reversed(_rows(SearchFallback)):  # Reverse order gives memory to the most important optional part first.
         if row.trim:
             placement = row.trim(card, placement, nodes, chunk_tokens)

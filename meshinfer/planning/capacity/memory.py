@@ -15,7 +15,7 @@ The need is monotonic: a range that contains another never needs less. The searc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
@@ -38,10 +38,7 @@ from meshinfer.planning.vlm_types import has_plain_attention
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import EXPERT_READ_BUFFERS, LLAMA_ENGINE, Placement
-
-PREFILL_CHUNK_TOKENS = 512
-"""The default prefill chunk size, both for the planner and in `config.Settings`."""
+from meshinfer.topology.placement import EXPERT_READ_BUFFERS, LLAMA_ENGINE, PREFILL_CHUNK_TOKENS, Placement
 
 DRAFT_CHUNK_TOKENS = 256
 """Prefill chunk size of a draft model. Its sliding-window caches hold one such chunk in addition to the window."""
@@ -97,11 +94,11 @@ def seat_memory(
     """
     seat = placement.seats[seat_index]
     if placement.engine_of(seat) == LLAMA_ENGINE:
-        needs = llama_needs(card, placement, node, prefill_chunk_tokens)
+        needs = llama_needs(card, placement, prefill_chunk_tokens)
         return needs.seat_memory(seat.start, seat.end, seat.offload, node)
-    card = with_draft_window(with_vision(card, wanted=placement.vision), [node])
+    card = with_draft_window(with_vision(card, wanted=placement.vision))
     prefill_chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
-    arithmetic, kv_format = node.arithmetic, node.kv_format_for(placement.kv_format)
+    arithmetic, kv_format = node.arithmetic, placement.kv_format
     card = with_kv_format(card, kv_format)
     weights = card.weight_bytes(seat.start, seat.end, arithmetic)
     if card.embedder:
@@ -128,7 +125,7 @@ def seat_memory(
     weights += _read_buffer_bytes(card, arithmetic, slots) - on_disk
     is_alone = seat.start == card.layer_count - 1 and seat.ranks == 1
     peak = partial(activation_bytes, card, context, concurrency, arithmetic, chunk)
-    shrinks = placement.shrinks_chunks and node.shrinks_chunks
+    shrinks = placement.shrinks_chunks
     working = peak(has_only_last_layer=is_alone, lacks_fused_prefill=node.lacks_fused_prefill, shrinks_chunks=shrinks)
     return SeatMemory(
         node_id=node.node_id,
@@ -144,9 +141,9 @@ def seat_memory(
     )
 
 
-def llama_needs(card: ModelCard, placement: Placement, node: NodeCard, prefill_chunk_tokens: int) -> LlamaNeeds:
-    """Build llama.cpp's memory model for `node`, with the KV pool and the optional parts of `placement`."""
-    card = with_draft_window(with_vision(card, wanted=placement.vision), [node])
+def llama_needs(card: ModelCard, placement: Placement, prefill_chunk_tokens: int) -> LlamaNeeds:
+    """Build llama.cpp's memory model, with the KV pool and the optional parts of `placement`."""
+    card = with_draft_window(with_vision(card, wanted=placement.vision))
     chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     pool = placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format
     return LlamaNeeds(
@@ -154,13 +151,13 @@ def llama_needs(card: ModelCard, placement: Placement, node: NodeCard, prefill_c
     )
 
 
-def _disk_bytes(layer: LayerCard, arithmetic: bool | Arithmetic, expert_slots: int) -> int:
+def _disk_bytes(layer: LayerCard, arithmetic: Arithmetic, expert_slots: int) -> int:
     """Bytes of a layer's experts that have no slot in memory and stay on disk. 0 if `expert_slots` is 0."""
     size = max(0, layer.experts - expert_slots) * layer.expert.resident(arithmetic) if expert_slots else 0
     return min(size, layer.weights.resident(arithmetic))
 
 
-def _read_buffer_bytes(card: ModelCard, arithmetic: bool | Arithmetic, expert_slots: int) -> int:
+def _read_buffer_bytes(card: ModelCard, arithmetic: Arithmetic, expert_slots: int) -> int:
     return EXPERT_READ_BUFFERS * max(layer.expert.resident(arithmetic) for layer in card.layers) if expert_slots else 0
 
 
@@ -187,26 +184,15 @@ def with_room_for(node: NodeCard, memory: SeatMemory) -> NodeCard:
     )
 
 
-def without_earlier_releases(nodes: Sequence[NodeCard]) -> list[list[NodeCard]]:
-    """The subsets of `nodes` that exclude earlier releases and therefore need less memory.
-
-    A node of an earlier release forces all other nodes to use its larger reservations.
-    """
-    with_window = [node for node in nodes if node.speculates is not None]
-    shrinking = [node for node in nodes if node.shrinks_chunks]
-    subsets = [shrinking] if with_window == shrinking else [with_window, shrinking]
-    return [each for each in subsets if 0 < len(each) < len(nodes)]
-
-
-def with_draft_window(card: ModelCard, nodes: Iterable[NodeCard]) -> ModelCard:
-    """Return `card` with its draft context capped at `DRAFT_WINDOW_TOKENS`, if all `nodes` support that."""
-    if card.draft is None or any(node.speculates is None for node in nodes):
+def with_draft_window(card: ModelCard) -> ModelCard:
+    """Return `card` with its draft context capped at `DRAFT_WINDOW_TOKENS`."""
+    if card.draft is None:
         return card
     tokens = min(DRAFT_WINDOW_TOKENS, card.draft.max_context_tokens or DRAFT_WINDOW_TOKENS)
     return replace(card, draft=replace(card.draft, max_context_tokens=tokens))
 
 
-def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: Arithmetic) -> tuple[int, int]:
     """Return the bytes of the draft model's (weights, KV cache), which the first stage holds.
 
     The cache serves one session at a time, and `with_draft_window` limits its context. It includes a saved copy of the
@@ -225,7 +211,7 @@ def draft_bytes(card: ModelCard, context_tokens: int, arithmetic: bool | Arithme
     return draft.weight_bytes(0, layers, arithmetic), cache + saved_windows
 
 
-def vision_bytes(card: ModelCard, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+def vision_bytes(card: ModelCard, arithmetic: Arithmetic) -> tuple[int, int]:
     """Return the bytes of the vision encoder's (weights, working memory).
 
     The working memory is needed in addition to a step's activations, because steps run while an image is partly
@@ -234,7 +220,7 @@ def vision_bytes(card: ModelCard, arithmetic: bool | Arithmetic) -> tuple[int, i
     return (card.vision.weights.resident(arithmetic), card.vision.working_bytes) if card.vision else (0, 0)
 
 
-def mtp_bytes(card: ModelCard, start: int, arithmetic: bool | Arithmetic) -> tuple[int, int]:
+def mtp_bytes(card: ModelCard, start: int, arithmetic: Arithmetic) -> tuple[int, int]:
     """Return the bytes of the MTP head's (weights, KV cache), on a last stage that begins with layer `start`.
 
     The head drafts for one session at a time. Its cache includes the hidden states of its context window, which exist
@@ -255,7 +241,7 @@ def cache_bytes(
     end: int,
     context_tokens: int,
     concurrency: int,
-    arithmetic: bool | Arithmetic,
+    arithmetic: Arithmetic,
     prefill_chunk_tokens: int,
 ) -> int:
     """Peak size of the KV caches and recurrent states of layers `[start, end)`, which they reach during prefill.
@@ -274,7 +260,7 @@ def cache_bytes(
     return full + SAVED_STATES * card.state_bytes(start, end) + more * concurrency
 
 
-def snapshot_bytes(card: ModelCard, start: int, end: int, pool_tokens: int, arithmetic: bool | Arithmetic) -> int:
+def snapshot_bytes(card: ModelCard, start: int, end: int, pool_tokens: int, arithmetic: Arithmetic) -> int:
     """Size of one snapshot of layers `[start, end)`: the recurrent states and sliding windows of one session."""
     windows = sum(
         card.kv_bytes(layer.kv_elements_per_token, arithmetic) * min(layer.kv_tokens_limit, pool_tokens)
@@ -292,7 +278,7 @@ def activation_bytes(
     card: ModelCard,
     context_tokens: int,
     concurrency: int,
-    arithmetic: bool | Arithmetic,
+    arithmetic: Arithmetic,
     prefill_chunk_tokens: int,
     *,
     has_only_last_layer: bool = False,
@@ -320,7 +306,6 @@ def activation_bytes(
     Decoding needs less, unless a GPU samples a large vocabulary for many sessions. Logits are computed for the last
     position only: 4 × vocabulary size bytes per session.
     """
-    arithmetic = Arithmetic(arithmetic)
     element = card.element_bytes(arithmetic)
     chunk = min(prefill_chunk_tokens, context_tokens)
     # Evaluate each distinct layer object only once, because most layers of a model share one.
@@ -342,15 +327,13 @@ def activation_bytes(
             0 if fuses_attention(card, arithmetic, lacks_fused_prefill) else 1 if arithmetic.converts_weights else 2
         )
         pairs = chunk * full_chunk_end(context_tokens, concurrency, shrinks_chunks)
-        # Reserve attention scores for an image's bidirectional run. Earlier releases, which lack `shrinks_chunks`, do
-        # not.
-        if shrinks_chunks and card.vision:
+        if card.vision:  # an image's bidirectional run is one step
             pool_tokens = context_tokens * concurrency
             pairs = max(pairs, card.vision.longest_run * min(pool_tokens, card.max_context_tokens or pool_tokens))
         scores = copies * heads * pairs * element
         peak = max((8 * card.hidden_size + 4 * inner) * chunk * element + scores, recurrent) + growth
         # Add each expert's input and output for the tokens beyond the default chunk size. Up to that size the margins
-        # cover them, and earlier releases do not count them.
+        # cover them.
         routed = 2 * max(card.layers[index].experts_per_token for index in distinct.values()) * card.hidden_size
         peak += routed * max(0, chunk - PREFILL_CHUNK_TOKENS) * element
     if card.kv_element_bytes(arithmetic) < element and not _attends_as_stored(card, arithmetic):
@@ -402,12 +385,11 @@ def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:
     return arithmetic.has_kernels and not is_latent and card.model_type not in _OWN_ATTENTION
 
 
-def fuses_attention(card: ModelCard, arithmetic: bool | Arithmetic, lacks_fused_prefill: bool = False) -> bool:
+def fuses_attention(card: ModelCard, arithmetic: Arithmetic, lacks_fused_prefill: bool = False) -> bool:
     """Whether this engine prefills the model without holding the attention scores of a whole chunk in memory.
 
     `lacks_fused_prefill` comes from the node's card.
     """
-    arithmetic = Arithmetic(arithmetic)
     # mlx-vlm's other models hold an indexer's scores, or a bias, for each head and pair of tokens.
     if card.extra and not (card.extra == "vlm" and has_plain_attention(card.model_type)):
         return False
@@ -445,13 +427,12 @@ class RangeNeeds:
         card: ModelCard,
         context_tokens: int,
         concurrency: int,
-        arithmetic: bool | Arithmetic,
+        arithmetic: Arithmetic,
         prefill_chunk_tokens: int,
         ranks: int = 1,
         snapshots: int = 0,
         expert_slots: int = 0,
         lacks_fused_prefill: bool = False,
-        shrinks_chunks: bool = False,
     ) -> RangeNeeds:
         """Compute the memory needs of one of `ranks` tensor ranks. Activations are counted in full for each rank."""
         prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
@@ -469,7 +450,7 @@ class RangeNeeds:
                 bytes_of[layer] = _bytes_per_rank((weights, cache, *[snapshot] * snapshots), ranks)
         per_layer = (bytes_of[layer] for layer in card.layers)
         peak = partial(activation_bytes, card, context_tokens, concurrency, arithmetic, prefill_chunk_tokens)
-        working = partial(peak, lacks_fused_prefill=lacks_fused_prefill, shrinks_chunks=shrinks_chunks)
+        working = partial(peak, lacks_fused_prefill=lacks_fused_prefill, shrinks_chunks=True)
         activations = working()
         return cls(
             layers=tuple(accumulate(per_layer, initial=0)),

@@ -18,7 +18,7 @@ from itertools import islice, permutations
 
 from meshinfer.planning.capacity.embedder_room import holds_embedder
 from meshinfer.planning.capacity.llama_memory import LlamaNeeds
-from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, with_draft_window, without_earlier_releases
+from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, with_draft_window
 from meshinfer.planning.devices.disk_experts import slot_counts
 from meshinfer.planning.devices.engines import Engines, combinations, engines_on, on_engines
 from meshinfer.planning.devices.offloads import Offloads
@@ -153,26 +153,20 @@ def fits_in_order(
     Another order may fit if this does not. Only `engine` and `disk_experts` are read from `constraints`. With experts
     on disk, MLX uses `expert_slots`, or the minimum if that is 0.
     """
-    slots = expert_slots or min(slot_counts(card, nodes), default=0) if constraints.disk_experts else 0
-    for newer in without_earlier_releases(nodes):
-        if fits_in_order(
-            card, context_tokens, concurrency, newer, prefill_chunk_tokens, kv_format, constraints, expert_slots
-        ):
-            return True
+    slots = expert_slots or min(slot_counts(card), default=0) if constraints.disk_experts else 0
     card = replace(without_mtp(card), vision=None)  # the MTP head and the vision encoder are optional
-    card = with_draft_window(card, nodes)
+    card = with_draft_window(card)
 
     @cache
-    def needs(arithmetic: Arithmetic, stored: KvFormat, lacks_fused_prefill: bool) -> RangeNeeds:
+    def needs(arithmetic: Arithmetic, lacks_fused_prefill: bool) -> RangeNeeds:
         return RangeNeeds.of(
-            with_kv_format(card, stored),
+            with_kv_format(card, kv_format),
             context_tokens,
             concurrency,
             arithmetic,
             prefill_chunk_tokens,
             expert_slots=slots,
             lacks_fused_prefill=lacks_fused_prefill,
-            shrinks_chunks=all(node.shrinks_chunks for node in nodes),
         )
 
     @cache
@@ -185,7 +179,7 @@ def fits_in_order(
                 Offloads(llama_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
             )
             return start + bisect_left(bounds[start + 1 :], True, key=lambda end: not fits(end))
-        own = needs(node.arithmetic, node.kv_format_for(kv_format), node.lacks_fused_prefill)
+        own = needs(node.arithmetic, node.lacks_fused_prefill)
         return furthest(NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes), bounds)[start]
 
     def fits_with(engines: Engines) -> bool:

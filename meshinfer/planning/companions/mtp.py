@@ -31,14 +31,12 @@ def with_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], 
 
 def can_run_head(card: ModelCard, placement: Placement, own_nodes: Sequence[NodeCard]) -> bool:
     """Whether the placement's engines and all its nodes support the MTP head in `card`."""
-    if any(each.extended_mtp for each in (card, *card.engines)) and not all(
-        node.uses_extended_mtp for node in own_nodes
-    ):
+    if not all(node.uses_mtp for node in own_nodes):
         return False
     if placement.engine_of(placement.seats[-1]) == LLAMA_ENGINE:
         engine = card.on_engine(LLAMA_ENGINE)
-        return bool(engine and engine.any_head) and all(node.uses_gguf_mtp for node in own_nodes)
-    return card.mlx_head is not None and placement.engines == MLX_ALONE and all(node.uses_mtp for node in own_nodes)
+        return bool(engine and engine.any_head)
+    return card.mlx_head is not None and placement.engines == MLX_ALONE
 
 
 def is_head_worth_it(with_room: Plan, without: Plan) -> bool:

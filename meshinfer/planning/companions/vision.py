@@ -55,17 +55,15 @@ def is_worth_it(with_encoder: Plan, without: Plan, workload: Workload) -> bool:
     return not (has_more_nodes or worth_moving(with_encoder.objective_seconds - images, without.objective_seconds))
 
 
-def missing_extra(card: ModelCard, nodes: Sequence[NodeCard], first: Sequence[NodeCard], engines: Sequence[str]) -> str:
+def missing_extra(card: ModelCard, first: Sequence[NodeCard], engines: Sequence[str]) -> str:
     """The vision encoder's extra, if installing it is all that images need. See `why_impossible` for the arguments."""
-    if card.vision is None or {*engines} - {card.vision.engine} or not all(node.reads_images for node in nodes):
+    if card.vision is None or {*engines} - {card.vision.engine}:
         return ""
     return card.vision.extra if first and not any(can_encode(node, card) for node in first) else ""
 
 
-def why_impossible(
-    topology: Topology, card: ModelCard, nodes: Sequence[NodeCard], first: Sequence[NodeCard], engines: Sequence[str]
-) -> str:
-    """Explain why `nodes` cannot process images with `engines`. Empty if they can, given enough memory.
+def why_impossible(topology: Topology, card: ModelCard, first: Sequence[NodeCard], engines: Sequence[str]) -> str:
+    """Explain why `engines` cannot process the model's images. Empty if they can, given enough memory.
 
     `first` holds the candidates for the first stage, which runs the vision encoder.
     """
@@ -73,17 +71,10 @@ def why_impossible(
         return f"{card.model_id} takes no images."
     if {*engines} - {card.vision.engine}:
         return f"{card.model_id} reads images only with {engine_title(card.vision.engine)}. Load it without --engine."
-    if outdated := [node for node in nodes if not node.reads_images]:
-        return are_outdated(topology, outdated)
-    if extra := missing_extra(card, nodes, first, engines):
+    if extra := missing_extra(card, first, engines):
         node = topology.called(max(first, key=lambda each: each.memory_usable_bytes).node_id)
         return f"Images need the extra {extra} on the first node. Run `meshinfer extras install {extra}` on {node}."
     return ""
-
-
-def are_outdated(topology: Topology, nodes: Sequence[NodeCard]) -> str:
-    names = ", ".join(topology.called(node.node_id) for node in nodes[:8])
-    return f"Images need a later release of meshinfer on {names}."
 
 
 def for_text_only(preview: Preview, why: str) -> Preview:

@@ -41,7 +41,6 @@ Others would silently give wrong tokens.
 """
 _LEAST_PADDING_TOKENS = 4
 """Even on a slow CPU, reading the weights takes as long as prefilling this many tokens."""
-_SHARED_STEPS_LEVEL = 2
 
 
 def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard]) -> ChunkCost:
@@ -65,13 +64,8 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
     return ChunkCost(max(0.0, 2 * single - double), (double - single) / tokens, others)
 
 
-def prompt_padding(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], cost: ChunkCost) -> int | None:
-    """Return `StepsInFlight.prompt_padding`: the number of padding tokens that take as long as a separate prefill step.
-
-    `nodes` are the cards of the placement's nodes.
-    """
-    if any(node.protocol_level < _SHARED_STEPS_LEVEL for node in nodes):
-        return None
+def prompt_padding(card: ModelCard, placement: Placement, cost: ChunkCost) -> int | None:
+    """Return `StepsInFlight.prompt_padding`: the number of padding tokens that take as long as a separate prefill step."""
     if placement.engines == (LLAMA_ENGINE,):  # llama.cpp computes no padding
         return PREFILL_CHUNK_TOKENS
     if card.extra:  # the caches of mlx-vlm's models give snapshots only of a batch with one row
@@ -152,7 +146,6 @@ def with_fitting_chunk(
     own = set(placement.node_ids)
     settings = {node.prefill_chunk_tokens for node in nodes if node.node_id in own}
     planned = max(PREFILL_CHUNK_TOKENS, min(placement.chunk_tokens, placement.context_tokens))
-    # A node of an earlier release reports a chunk size of 0, which skips the loop below.
     tokens = min(settings - {PREFILL_CHUNK_TOKENS}, default=planned)
     least = min(usual_tokens, *settings)
     while tokens > least:

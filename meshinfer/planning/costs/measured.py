@@ -52,7 +52,7 @@ The pair is (equivalent weight bytes read per decode step, FLOPs per prefill tok
 kernels, and are also used for Metal's fused kernels.
 """
 UNFUSED_RECURRENCE = (100.0, 600.0)
-"""Assumed cost of an unmeasured recurrence without a fused kernel, as on a CPU with an earlier release.
+"""Assumed cost of an unmeasured recurrence without a fused kernel, as on a CPU without our kernels.
 
 Per state element: (equivalent weight bytes per decode step, FLOPs per prefill token).
 """
@@ -185,15 +185,9 @@ def with_recurrences(
     """
     if not card.needs_snapshots:
         return speed, True
-    is_earlier_release = bool(others) and not speed.attention_flops_per_second
-    # Earlier releases rebuild such a model's graph for every decode step, so count that time as layer overhead.
-    if is_earlier_release:
-        speed = replace(
-            speed, layer_overhead_seconds=speed.layer_overhead_seconds + speed.graph_seconds, graph_seconds=0.0
-        )
     names = sorted({recurrence_of(layer) for layer in card.layers}.intersection(RECURRENCES))
     found = {name: next(filter(None, (each.recurrence(name) for each in (speed, *others))), None) for name in names}
-    is_fused = node.platform.startswith("Darwin") or (node.arithmetic.has_kernels and not is_earlier_release)
+    is_fused = node.platform.startswith("Darwin") or node.arithmetic.has_kernels
     recurrences = tuple(each or _assumed_recurrence(name, speed, is_fused) for name, each in found.items())
     return replace(speed, recurrences=recurrences), all(found.values())
 

@@ -21,7 +21,7 @@ The threshold lies between LFM2's convolution state (4,096) and the delta-rule s
 """
 
 
-def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: ActivationEncoding = "exact") -> ModelWork:
+def model_work(card: ModelCard, arithmetic: Arithmetic, activations: ActivationEncoding = "exact") -> ModelWork:
     """The work of `card` on one kind of engine. Equal layers share one object."""
     element = card.element_bytes(arithmetic)
     kv_element = card.kv_element_bytes(arithmetic)
@@ -44,7 +44,7 @@ def model_work(card: ModelCard, arithmetic: bool | Arithmetic, activations: Acti
 
 def layer_work(
     layer: LayerCard,
-    arithmetic: bool | Arithmetic,
+    arithmetic: Arithmetic,
     element_bytes: int,
     is_captured: bool = False,
     kv_element_bytes: float = 0,
@@ -75,7 +75,7 @@ def layer_work(
     )
 
 
-def _cache_read_factor(arithmetic: bool | Arithmetic, element_bytes: int, stored_bytes: float) -> float:
+def _cache_read_factor(arithmetic: Arithmetic, element_bytes: int, stored_bytes: float) -> float:
     """Time to read a byte of this KV cache, relative to the 16-bit cache with which nodes measure attention."""
     if stored_bytes >= min(2, element_bytes):
         return 1.0
@@ -86,7 +86,7 @@ def _cache_read_factor(arithmetic: bool | Arithmetic, element_bytes: int, stored
 
 
 def recurrence_of(layer: LayerCard) -> str:
-    """The layer's kind of recurrence, inferred from its state size if an earlier release's card omits it."""
+    """The layer's kind of recurrence, inferred from its state size if a stored card omits it."""
     if layer.recurrence or not layer.state_elements:
         return layer.recurrence
     return "conv" if layer.state_elements <= _LARGEST_CONVOLUTION_STATE else "delta"

@@ -10,7 +10,7 @@ A node's memory goes to these, in order:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import reduce
 
@@ -39,12 +39,9 @@ _UNUSED_SHARE = 1 / 20
 """The share of a node's free memory that is not filled with experts, because free memory varies between planning and leasing."""
 
 
-def slot_counts(card: ModelCard, nodes: Iterable[NodeCard]) -> range:
-    """The numbers of expert slots that an MLX seat may have.
-
-    Empty if any node runs an earlier release, which would compute a different placement id.
-    """
-    if not reads_experts_from_disk(card) or any(node.fails_over_to_disk is None for node in nodes):
+def slot_counts(card: ModelCard) -> range:
+    """The numbers of expert slots that an MLX seat may have."""
+    if not reads_experts_from_disk(card):
         return range(0)
     return range(max(each.experts_per_token for each in card.layers), max(each.experts for each in card.layers))
 
@@ -71,7 +68,7 @@ def with_experts_on_disk(
 
     The result has no MTP head, because a speculative step reads the experts of every draft token.
     """
-    slots = slot_counts(card, ())
+    slots = slot_counts(card)
     placement = replace(with_usual_chunk(placement), mtp=False, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))
     short = lacking_memory(card, placement, nodes, usual_tokens).intersection(able)
 

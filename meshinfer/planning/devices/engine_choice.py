@@ -129,7 +129,7 @@ def with_disk_advice(
         if constraints.disk_experts:
             return refused
         return with_advice(refused, engine_texts.disk_would_help(card), fits_from_disk=True)
-    lacking = [node.node_id for node in staying if node.reads_gguf and LLAMA_ENGINE not in node.extras]
+    lacking = [node.node_id for node in staying if LLAMA_ENGINE not in node.extras]
     installed = [
         replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE)) if node.node_id in lacking else node
         for node in staying

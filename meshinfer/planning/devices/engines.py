@@ -6,8 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.model_card import HYBRID_MLX, ModelCard
-from meshinfer.planning.vlm_types import is_general
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 
@@ -16,47 +15,13 @@ MLX_ALONE: Engines = (DEFAULT_ENGINE,)
 LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
 BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
 IDEFICS_TYPES = ("idefics3", "smolvlm")
-"""Model types that mlx-lm lacks.
-
-Releases with image support run the language model of these types as mlx-lm's Llama (`engine.mlx.loading.idefics`).
-"""
-_GENERAL_VLM_LEVEL = 2
+"""Model types that mlx-lm lacks, and whose language model runs as its Llama (`engine.mlx.loading.idefics`)."""
 
 
 def engines_of(card: ModelCard) -> Engines:
     """The engines that run the model, and its draft model if it has one."""
     cards = (card, card.draft) if card.draft else (card,)
     return tuple(engine for engine in BOTH if all(engine in each.engine_names for each in cards))
-
-
-def needs_general_vlm(card: ModelCard) -> bool:
-    """Whether mlx-vlm runs the model without an adapter."""
-    return card.extra == "vlm" and is_general(card.model_type)
-
-
-def can_read(node: NodeCard, card: ModelCard) -> bool:
-    """Whether the node's release can read the files of the model and of its draft model.
-
-    A node that does not advertise GGUF support is still assumed to read a model that it already stores.
-    """
-    if not node.translates_gguf and any(each.is_translated for each in (card, card.draft) if each):
-        return False
-    if node.protocol_level < _GENERAL_VLM_LEVEL and any(needs_general_vlm(each) for each in (card, card.draft) if each):
-        return False
-    if card.embedder:
-        return node.runs_embedders
-    if card.model_type in IDEFICS_TYPES:
-        return node.reads_images
-    if node.reads_gguf:
-        return True
-    stored = {held.digest for held in node.models}
-    return all(each.digest in stored for each in (card, card.draft) if each and each.engines)
-
-
-def knows_layers(node: NodeCard, card: ModelCard, engine: str) -> bool:
-    """Whether the node's release runs the model and its draft model with `engine`."""
-    listed = (own.engine for each in (card, card.draft) if each for own in each.engines)
-    return node.runs_hybrid_gguf or engine != DEFAULT_ENGINE or HYBRID_MLX not in listed
 
 
 def offers(node: NodeCard, engine: str) -> bool:
@@ -75,12 +40,10 @@ def lacking_llama(nodes: Sequence[NodeCard], engines: Engines) -> list[NodeId]:
 
 def engines_on(node: NodeCard, card: ModelCard, engines: Engines = BOTH) -> Engines:
     """The subset of `engines` with which the node can run the model."""
-    if not can_read(node, card) or not card.runs_with(node.extras):
+    if not card.runs_with(node.extras):
         return ()
     offered = (engine for engine in engines_of(card) if engine in engines and offers(node, engine))
-    return tuple(
-        engine for engine in offered if knows_layers(node, card, engine) and not is_faulty(node, card.digest, engine)
-    )
+    return tuple(engine for engine in offered if not is_faulty(node, card.digest, engine))
 
 
 def is_faulty(node: NodeCard, model_digest: str, engine: str) -> bool:

@@ -53,9 +53,6 @@ def with_expert_caches(
     """
     if not any((*wanted, *cache_sizes(placement))):
         return placement
-    # Disable the caches if any node runs an earlier release, which would compute a different placement id.
-    if any(node.expert_cache_bytes is None for node in topology.nodes):
-        wanted = [0] * len(wanted)
     least, seats = replace(placement, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS)), list(placement.seats)
     for index, (seat, size) in enumerate(zip(placement.seats, wanted, strict=True)):
         if not seat.offload.gpus:
@@ -63,7 +60,7 @@ def with_expert_caches(
         node = topology.by_id[seat.node_id]
         others = tuple(each for each in seats if each.node_id == seat.node_id and each is not seat)
         node = reduce(beside, memory_in_turn(card, replace(least, seats=others), [node], chunk_tokens), node)
-        seats[index] = replace(seat, offload=_offload(llama_needs(card, least, node, chunk_tokens), node, seat, size))
+        seats[index] = replace(seat, offload=_offload(llama_needs(card, least, chunk_tokens), node, seat, size))
     return with_snapshots(card, replace(least, seats=tuple(seats)), topology.nodes, chunk_tokens)
 
 

@@ -160,8 +160,6 @@ class DiskRepair:
         """Why a disk repair is impossible at any conversation length. Empty if nothing rules it out."""
         if not any(layer.experts for layer in self.card.layers):
             return DENSE
-        if earlier := [node.name for node in self.left.nodes if node.fails_over_to_disk is None]:
-            return f"{min(earlier)} runs an earlier release"
         if not self._able:
             is_off = any(not node.fails_over_to_disk for node in self.left.nodes)
             return "the setting failover_to_disk is off" if is_off else "no other laptop can run it"
@@ -189,7 +187,7 @@ class DiskRepair:
         lost = self._lost
 
         def rank(node: NodeCard) -> tuple[bool, int, NodeId]:
-            has_blocks = any(each.seat in lost and not each.is_futile for each in node.backups or ())
+            has_blocks = any(each.seat in lost and not each.is_futile for each in node.backups)
             return not has_blocks, -node.memory_free_bytes, node.node_id
 
         able = (node for node in self._able if all(stores(node, self.card, it.start, it.end) for it in lost))

@@ -27,7 +27,8 @@ from meshinfer.planning.files.downloads import fetches
 from meshinfer.planning.files.stored_layers import stores_seat
 from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.plan import DiskFailover, Failover, NodeLoss, PauseTerms, Plan, SeatBackup
-from meshinfer.planning.planner import plan, predict_placement
+from meshinfer.planning.planner import plan
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.settling import LEAST_GAIN
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
@@ -297,7 +298,7 @@ def _restore_seconds(
 
 def _load_seconds(placed: PlacedModel, seat: Seat, topology: Topology) -> float:
     node = topology.by_id[seat.node_id]
-    reports = (each for each in node.backups or () if each.instance_id == placed.instance_id)
+    reports = (each for each in node.backups if each.instance_id == placed.instance_id)
     if any(each.standby == seat and each.is_loaded for each in reports):
         return 0.0
     layers = placed.card.layers[seat.start : seat.start + seat.offload.disk_expert_layers]

@@ -315,7 +315,7 @@ def with_engines(
             and {seat.start, seat.end} <= {0, card.layer_count, *cut_points(card, (engine,))}
         )
         if engines:
-            derived = on_engines(with_vision(with_draft_window(card, [node]), wanted=placement.vision), engines)
+            derived = on_engines(with_vision(with_draft_window(card), wanted=placement.vision), engines)
             # First try to reserve device memory for the MTP head and large chunks. Drop them if the seat does not fit.
             cards = (derived, without_mtp(derived)) if placement.mtp else (without_mtp(derived),)
             for each, tokens in product(cards, chunks):

@@ -203,14 +203,14 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
     for card in by_id.values():
         if card.machine_id == machine or card.takes_nothing or not offers(card, engine):
             continue
-        if (placement.embedder and not card.runs_embedders) or is_faulty(card, placement.model_digest, engine):
+        if is_faulty(card, placement.model_digest, engine):
             continue
         is_backup = backup_report(card, placement, seat) is not None
         stores = has_files(card, placement, seat.start, seat.end, seat.rank, seat.ranks)
         has_disk = stores or card.disk_free_bytes is None or card.disk_free_bytes >= file_bytes
         has_room = is_backup or _runs_whole(card, placement) or (has_disk and _free_bytes(card, engine) >= need_bytes)
         has_seat = card.node_id in distances
-        if not has_seat and not (has_room and (card.backups is not None or card.stores_cache)):
+        if not has_seat and not has_room:
             continue
         hops, is_before = distances.get(card.node_id, (0, False))
         # With enough memory the layers move unchanged, so having the files matters more than being a neighbour.
@@ -218,7 +218,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         # Break ties by hash, so that one idle node does not back up all seats.
         spread = digest_hex(f"{card.node_id} {seat_index}".encode())
         speed = _flops(card) if len(placement.seats) == 1 else 0.0
-        reads = is_futile and bool(card.fails_over_to_disk) and (stores or _is_origin(card, placement))
+        reads = is_futile and card.fails_over_to_disk and (stores or _is_origin(card, placement))
         kind = not card.stores_cache, has_seat, not reads
         rank = (*kind, not is_backup, not has_room, nearness, is_before, -speed, spread)
         ranked.append((rank, card))
@@ -228,7 +228,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
 def backup_report(card: NodeCard, placement: Placement, seat: Seat) -> BackupReport | None:
     """The node's report as this seat's backup. It stays valid while the seat keeps its node and layers."""
     wanted = placement.model_id, seat.node_id, seat.start, seat.end
-    reports = card.backups or ()
+    reports = card.backups
     return next((r for r in reports if (r.model_id, r.seat.node_id, r.seat.start, r.seat.end) == wanted), None)
 
 

@@ -120,7 +120,7 @@ def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card:
         start, end = max(source.start, target.start), min(source.end, target.end)
         if start >= end or (source.ranks == target.ranks and source.rank != target.rank):
             return 0.0
-        if _format(old, source, topology) != _format(new, target, topology):
+        if _format(old, source) != _format(new, target):
             return inf
         if source == target:
             return 0.0  # the seat keeps its runner and its KV cache
@@ -134,10 +134,9 @@ def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card:
     return min(transfer, prefill_seconds(new, topology, card, 0, tokens))
 
 
-def _format(placement: Placement, seat: Seat, topology: Topology) -> tuple[object, ...]:
-    """The seat's properties that determine its `caches.blocks.CacheKind`, as far as node cards show them.
+def _format(placement: Placement, seat: Seat) -> tuple[object, ...]:
+    """The seat's properties that determine its `caches.blocks.CacheKind`.
 
     The device does not affect the kind.
     """
-    node, engine = topology.by_id[seat.node_id], placement.engine_of(seat)
-    return engine, node.kv_format_for(placement.kv_format), seat.ranks
+    return placement.engine_of(seat), placement.kv_format, seat.ranks

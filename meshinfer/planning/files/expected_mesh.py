@@ -47,8 +47,8 @@ def idle(node: NodeCard) -> NodeCard:
 
 
 def can_install(node: NodeCard, extra: str) -> bool:
-    """Whether the node lacks this optional package and runs a release that supports it."""
-    return bool(extra) and extra not in node.extras and node.reads_gguf
+    """Whether the node lacks this optional package."""
+    return bool(extra) and extra not in node.extras
 
 
 def with_extra(node: NodeCard, extra: str) -> NodeCard:

@@ -24,8 +24,9 @@ from meshinfer.planning.devices.engines import engines_on, free_for
 from meshinfer.planning.files.expected_mesh import can_install, linked, prepared_for, with_extra
 from meshinfer.planning.files.model_form import ModelForm
 from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision, without_mtp
-from meshinfer.planning.planner import best_plan, predict_placement
+from meshinfer.planning.planner import best_plan
 from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard

@@ -11,13 +11,11 @@ from meshinfer.planning.capacity.llama_memory import MAX_SLOTS, LlamaNeeds, llam
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.planning.devices.engines import (
     BOTH,
-    IDEFICS_TYPES,
     MLX_ALONE,
     Engines,
     cut_points,
     engines_of,
     lacking_llama,
-    needs_general_vlm,
 )
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
@@ -107,17 +105,6 @@ def compute_wrongly(topology: Topology, card: ModelCard, nodes: Sequence[NodeCar
     """Explain that a GPU of `nodes` computes the model wrongly."""
     who = names(topology, [node.node_id for node in nodes])
     return f"A GPU of {who} computes {card.model_id} wrongly. `meshinfer status` has the details and the remedy."
-
-
-def cannot_read(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
-    """Explain that `nodes` run an earlier release that cannot read the model."""
-    old = [node.node_id for node in nodes]
-    if card.embedder:
-        return f"{names(topology, old)} cannot run embedding models and rerankers. Update meshinfer there."
-    if card.model_type in IDEFICS_TYPES or needs_general_vlm(card):
-        return f"{names(topology, old)} cannot run the model type {card.model_type}. Update meshinfer there."
-    model_id = card.model_id if card.engines or card.draft is None else card.draft.model_id
-    return f"{names(topology, old)} cannot read the GGUF files of {model_id}. Update meshinfer there."
 
 
 def why_whole(card: ModelCard, engines: Engines) -> str:

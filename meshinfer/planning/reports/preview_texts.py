@@ -150,9 +150,8 @@ def unasked_groups(
         return ""
     if not card.tensor_degrees:
         return cannot_be_sharded(card)
-    able = [node for node in nodes if can_add_up(node, DIRECT)]
-    if len(set(map(machine_of, able))) < min(card.tensor_degrees) <= len(able):
-        together = names(topology, [node.node_id for node in able])
+    if len(set(map(machine_of, nodes))) < min(card.tensor_degrees) <= len(nodes):
+        together = names(topology, [node.node_id for node in nodes])
         return (
             f"No tensor group was compared: {together} do not run on {min(card.tensor_degrees)} different machines, and a "
             f"group on one machine gains nothing. --strategy tensor allows it."
@@ -197,9 +196,6 @@ def _not_allowed(topology: Topology, channel: ChannelKind, node_ids: Sequence[No
 
 def cannot_add_up(topology: Topology, nodes: Sequence[NodeCard]) -> str:
     """Explain why these nodes cannot form a tensor group."""
-    old = [node.node_id for node in nodes if not node.tensor_groups]
-    if old:
-        return f"{names(topology, old)} cannot take part in a tensor group. Update meshinfer there."
     return (
         f"{names(topology, [node.node_id for node in nodes])} compute with different types of numbers, so they cannot "
         f"form a tensor group. Use only nodes with a GPU, or only nodes without."
@@ -470,12 +466,6 @@ def illegal_cuts(card: ModelCard, illegal: Sequence[int], bounds: Sequence[int])
     legal = ", ".join(str(point) for point in bounds[1:-1][:32])
     more = ", …" if len(bounds) > 34 else ""
     return f"{card.model_id} cannot be cut before layer {illegal[0]}. It can be cut before layers {legal}{more}."
-
-
-def exact_only(topology: Topology, nodes: Sequence[NodeId]) -> str:
-    """Explain that these nodes do not support encoded activations."""
-    can = verb(nodes, "knows", "know")
-    return f"{names(topology, nodes)} {can} only exact activations. Update meshinfer there, or leave out --activations."
 
 
 def other_strategy(strategy: str, actual: str) -> str:

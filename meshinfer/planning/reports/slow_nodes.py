@@ -110,7 +110,7 @@ _STILL_USEFUL = "It still takes requests and stores files."
 def _llama_gain(node: NodeCard, card: ModelCard) -> float:
     """The predicted speedup of llama.cpp over MLX for such a model on the node. 0 if they cannot be compared."""
     # Compare only nodes where MLX runs on the CPU. On a GPU that MLX supports, both engines perform alike.
-    is_comparable = node.is_cpu and node.reads_gguf and engines_on(node, card, MLX_ALONE)
+    is_comparable = node.is_cpu and engines_on(node, card, MLX_ALONE)
     if not is_comparable:
         return 0.0
     equipped = prepared_for(replace(with_extra(node, LLAMA_ENGINE), engines=BOTH), card)

@@ -15,7 +15,7 @@ from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.capacity.snapshots import with_snapshots
 from meshinfer.planning.companions import vision
 from meshinfer.planning.companions.mtp import with_head
-from meshinfer.planning.costs.all_reduce import can_add_up, sum_seconds
+from meshinfer.planning.costs.all_reduce import sum_seconds
 from meshinfer.planning.costs.chunk_rule import mean_chunk_tokens
 from meshinfer.planning.costs.chunks import expected_chunk_tokens, holds_scores, reserved_scores, with_best_chunk
 from meshinfer.planning.costs.cost import ModelWork
@@ -27,10 +27,8 @@ from meshinfer.planning.devices.engines import (
     BOTH,
     MLX_ALONE,
     Engines,
-    can_read,
     engines_of,
     is_faulty,
-    knows_layers,
     lacking_llama,
     offers,
 )
@@ -50,7 +48,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.kv_format import KvFormat, largest_format
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Offload, Placement
 
 
@@ -113,15 +111,13 @@ def validate_placement(
         return refuse("tensor", preview_texts.illegal_degrees(card, sorted(degrees)))
     for stage in placement.stages:
         ranks = [topology.by_id[placement.seats[index].node_id] for index in stage]
-        if len(ranks) > 1 and not (same_floats(ranks) and all(can_add_up(node, DIRECT) for node in ranks)):
+        if len(ranks) > 1 and not same_floats(ranks):
             return refuse("tensor", preview_texts.cannot_add_up(topology, ranks))
-    if placement.activations != "exact" and (exact_only := exact_only_nodes(topology)):
-        return refuse("build", exact_only)
     needs_images = workload is not None and workload.images
     if placement.vision or needs_images:
         why = _why_no_encoder(placement, topology, card)
         if why and needs_images:
-            return replace(refuse(*why), missing_extra=vision.missing_extra(card, nodes, nodes[:1], placement.engines))
+            return replace(refuse(*why), missing_extra=vision.missing_extra(card, nodes[:1], placement.engines))
         placement = replace(placement, vision=not why)
     placement = trimmed(card, placement, nodes, prefill_chunk_tokens)
     if needs_images and not placement.vision:
@@ -167,32 +163,23 @@ def embedder_plan(topology: Topology, card: ModelCard, placement: Placement, mem
 
 def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> list[Refusal]:
     """Why some of `nodes` cannot run the model with any of `engines`."""
-
-    def is_current(node: NodeCard) -> bool:
-        known = [knows_layers(node, card, engine) for engine in engines if offers(node, engine)]
-        return can_read(node, card) and (any(known) or not known)
-
-    current = [node for node in nodes if is_current(node)]
-    offering = {node.node_id for node in current if any(offers(node, engine) for engine in engines)}
+    offering = {node.node_id for node in nodes if any(offers(node, engine) for engine in engines)}
     refusals: list[Refusal] = []
 
     def refuse(constraint: str, why: str, unfit: Sequence[NodeCard], extra: str = "") -> None:
         refusals.append(preview_texts.refusal(constraint, why, [node.node_id for node in unfit], missing_extra=extra))
 
-    if unfit := [node for node in current if node.node_id not in offering]:
+    if unfit := [node for node in nodes if node.node_id not in offering]:
         extra = LLAMA_ENGINE if lacking_llama(unfit, engines) else ""
         refuse("engine", engine_texts.without_engines(topology, card, engines, unfit), unfit, extra)
-    if unfit := [node for node in current if node.node_id in offering and not card.runs_with(node.extras)]:
+    if unfit := [node for node in nodes if node.node_id in offering and not card.runs_with(node.extras)]:
         refuse("build", preview_texts.without_extra(topology, card, unfit), unfit, card.extra)
-    usable = ([engine for engine in engines if offers(node, engine)] for node in current)
+    usable = ([engine for engine in engines if offers(node, engine)] for node in nodes)
     faulty = (
-        own and all(is_faulty(node, card.digest, each) for each in own)
-        for node, own in zip(current, usable, strict=True)
+        own and all(is_faulty(node, card.digest, each) for each in own) for node, own in zip(nodes, usable, strict=True)
     )
-    if unfit := list(compress(current, faulty)):
+    if unfit := list(compress(nodes, faulty)):
         refuse("engine", engine_texts.compute_wrongly(topology, card, unfit), unfit)
-    if unfit := [node for node in nodes if not is_current(node)]:
-        refuse("engine", engine_texts.cannot_read(topology, card, unfit), unfit)
     return refusals
 
 
@@ -209,7 +196,7 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
             return unable[0]
     if placement.forced_engine and placement.engines != (placement.forced_engine,):
         return refused(f"The placement forces the engine {placement.forced_engine}, but a seat has another.")
-    if any(seat.offload.expert_slots for seat in placement.seats) and (why := _why_no_slots(placement, topology, card)):
+    if any(seat.offload.expert_slots for seat in placement.seats) and (why := _why_no_slots(placement, card)):
         return refused(why)
     if placement.engines == MLX_ALONE:
         return None
@@ -227,11 +214,9 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
     return next((refused(why) for why in reasons if why), None)
 
 
-def _why_no_slots(placement: Placement, topology: Topology, card: ModelCard) -> str:
+def _why_no_slots(placement: Placement, card: ModelCard) -> str:
     if not reads_experts_from_disk(card):
         return f"MLX cannot read the experts of {card.model_id} from the disk."
-    if earlier := [node.node_id for node in topology.nodes if node.fails_over_to_disk is None]:
-        return f"Experts on the disk with MLX need a newer meshinfer on {preview_texts.names(topology, earlier)}."
     least = max(layer.experts_per_token for layer in card.layers)
     is_too_few = any(0 < seat.offload.expert_slots < least for seat in placement.seats)
     return f"A token of {card.model_id} needs {least} expert slots." if is_too_few else ""
@@ -239,8 +224,7 @@ def _why_no_slots(placement: Placement, topology: Topology, card: ModelCard) -> 
 
 def _why_no_encoder(placement: Placement, topology: Topology, card: ModelCard) -> tuple[str, str] | None:
     """Return (constraint, explanation) if something other than memory rules out the vision encoder, else None."""
-    nodes = [topology.by_id[node_id] for node_id in placement.node_ids]
-    if why := vision.why_impossible(topology, card, nodes, nodes[:1], placement.engines):
+    if why := vision.why_impossible(topology, card, [topology.by_id[placement.seats[0].node_id]], placement.engines):
         return "build", why
     if why := _illegal_cut(with_vision(card, wanted=True), placement):
         return "cut", why
@@ -288,7 +272,7 @@ def predict_placement(
         inner, assumed = None, ""
         if len(ranks) > 1:
             inner, assumed = slowest_link([link_rates(topology, a, b) for a, b in permutations(ranks, 2)])
-        kv_format = largest_format(node.kv_format_for(placement.kv_format) for node in nodes)
+        kv_format = placement.kv_format
         rates = tuple(node_rates(node, card) for node in nodes)
         if seats[0].offload.expert_slots and not nodes[0].disk_read_bytes_per_second:
             rates = (replace(rates[0], assumed=rates[0].assumed or "speed of the disk not measured"),)
@@ -344,16 +328,6 @@ def context_too_long(card: ModelCard, context_tokens: int) -> str | None:
         f"{card.model_id} supports a context of {card.max_context_tokens} tokens at most, not {context_tokens}. "
         f"Lower --context."
     )
-
-
-def exact_only_nodes(topology: Topology) -> str:
-    """Explain which nodes do not support encoded activations. Empty if all do.
-
-    Such nodes would compute a different id for a placement with encoded activations, so they could not even send
-    requests to it.
-    """
-    old = [node.node_id for node in topology.nodes if not node.encodes_activations]
-    return preview_texts.exact_only(topology, old) if old else ""
 
 
 def plan_of(problem: Problem, stages: Sequence[StageHost], positions: Sequence[int]) -> Plan:

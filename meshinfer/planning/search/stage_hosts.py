@@ -38,7 +38,7 @@ from meshinfer.planning.search.objective import ObjectiveTerms, picoseconds
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.kv_format import KvFormat, largest_format
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 
@@ -123,7 +123,7 @@ class NodeTraits:
 
     index: int
     rates: NodeRates
-    arithmetic: bool | Arithmetic
+    arithmetic: Arithmetic
     overhead_bytes: int
     free_bytes: int
     fetch_bytes_per_second: float = 0.0
@@ -137,7 +137,6 @@ class NodeTraits:
     stored: tuple[tuple[int, int], ...] = ()
     """The layer ranges that the node already stores and need not fetch."""
     lacks_fused_prefill: bool = False
-    shrinks_chunks: bool = False
 
 
 class StageHosts:
@@ -162,11 +161,11 @@ class StageHosts:
         self._prefill_chunk_tokens = prefill_chunk_tokens
         self._activations: ActivationEncoding = activations
         self._works: dict[tuple[int, KvFormat], ModelWork] = {}
-        self._needs: dict[tuple[int, KvFormat, int, bool, bool], RangeNeeds] = {}
+        self._needs: dict[tuple[int, KvFormat, int, bool], RangeNeeds] = {}
         self._reach: dict[tuple[int, int], tuple[int, ...]] = {}
         self._tables: dict[object, tuple[tuple[int, ...], ...]] = {}
 
-    def work(self, arithmetic: bool | Arithmetic, kv_format: KvFormat = "f32") -> ModelWork:
+    def work(self, arithmetic: Arithmetic, kv_format: KvFormat = "f32") -> ModelWork:
         """The model's work on engines with this arithmetic and KV format."""
         key = arithmetic, kv_format
         if key not in self._works:
@@ -175,7 +174,7 @@ class StageHosts:
 
     def capacity(self, traits: NodeTraits, ranks: int = 1) -> NodeCapacity:
         """A node's free memory and its needs for each layer range, as one of `ranks` tensor ranks."""
-        key = traits.arithmetic, traits.kv_format, ranks, traits.lacks_fused_prefill, traits.shrinks_chunks
+        key = traits.arithmetic, traits.kv_format, ranks, traits.lacks_fused_prefill
         if key not in self._needs:
             self._needs[key] = RangeNeeds.of(
                 with_kv_format(self._card, traits.kv_format),
@@ -187,7 +186,6 @@ class StageHosts:
                 self._snapshots,
                 self._expert_slots,
                 traits.lacks_fused_prefill,
-                traits.shrinks_chunks,
             )
         return NodeCapacity(
             self._needs[key], traits.overhead_bytes, traits.free_bytes, may_be_first=traits.may_be_first
@@ -248,9 +246,8 @@ class StageHosts:
     ) -> StageHost:
         terms, bounds = self.terms, self.bounds
         speeds = tuple(traits.rates.layers for traits in ranks)
-        # Model a tensor group with the largest KV format and float type among its ranks.
-        kv_format = largest_format(traits.kv_format for traits in ranks)
-        work = self.work(max(traits.arithmetic for traits in ranks), kv_format)
+        # Model a tensor group with the largest float type among its ranks.
+        work = self.work(max(traits.arithmetic for traits in ranks), ranks[0].kv_format)
         experts = tuple(traits.experts or traits.rates.experts for traits in ranks)
         chunk, run = self._prefix_sums(
             work, speeds, inner, (in_engine, in_ring), _seconds_per_byte(ranks, len(work.layers)), experts

@@ -31,7 +31,7 @@ CLEAR_SECONDS = 20.0
 """Timeout for a node to clear its cache. Raising it keeps the user waiting longer for an unresponsive node."""
 
 CacheReports = dict[NodeId, CacheReport | MeshinferError]
-"""Each node's report, or the error from querying it. A node of an earlier release yields `Refused`."""
+"""Each node's report, or the error from querying it."""
 
 
 class CacheControl:

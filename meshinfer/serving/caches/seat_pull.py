@@ -53,7 +53,7 @@ def sources_of(this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) 
     ranked: list[tuple[bool, bool, NodeId]] = []
     for card in this_node.mesh.topology().nodes:
         if card.stores_cache and card.node_id not in silent:
-            runs = any(each.model_id == scope.model_id for each in (*card.placements, *(card.backups or ())))
+            runs = any(each.model_id == scope.model_id for each in (*card.placements, *card.backups))
             stores = any(each.model_id == scope.model_id for each in (*card.models, *card.parts, *card.rank_parts))
             ranked.append((not (runs or card.draining), not stores, card.node_id))
     return [node_id for *_, node_id in sorted(ranked) if exchange.may_fetch_from(node_id)][:MOST_SOURCES]

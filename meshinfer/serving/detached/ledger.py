@@ -27,7 +27,7 @@ from meshinfer.serving.detached.journal import Diverged, Fork, Journal, reconcil
 from meshinfer.serving.detached.privacy import CopyPrivacy
 from meshinfer.serving.detached.store import CopyStore, HolderState, RequestCopy
 from meshinfer.serving.detached.tombstones import Tombstones, name_of
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 from meshinfer.wire.detached import (
     MAX_HOLDERS,
     HeldCopy,
@@ -339,7 +339,7 @@ class CopyLedger:
         valid = (
             each for each in summaries if not (self.tombstones.covering(each.header) or privacy.forbids(each.header))
         )
-        ordered = sorted(valid, key=lambda each: (each.has_result is not False, each.version, each.events))
+        ordered = sorted(valid, key=lambda each: (each.has_result, each.version, each.events))
         return list({each.header.request_id: each for each in ordered}.values())
 
     def nodes_to_ask(self, copy: RequestCopy) -> set[NodeId]:

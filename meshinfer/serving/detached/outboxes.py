@@ -19,7 +19,7 @@ from itertools import chain, islice
 import trio
 
 from meshinfer.base.change_signal import ChangeSignal
-from meshinfer.base.errors import MeshinferError, NoRoom, ProtocolError
+from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.detached.journal import ValuePart
@@ -197,12 +197,7 @@ class Outboxes:
         outbox.done.set()
 
     async def _call(self, node: NodeId, request: CopyRequest) -> Sequence[JournalAck]:
-        try:
-            reply = await self._this_node.mesh.call(node, self._method, encode(request), _CALL_SECONDS)
-        except NoRoom as error:
-            if error.reason != "disk":
-                raise
-            return [JournalAck("refused")] * len(request.updates)  # release 0.8.0 reports its full disk in this way
+        reply = await self._this_node.mesh.call(node, self._method, encode(request), _CALL_SECONDS)
         if len(acks := decode(CopyReply, reply).acks) != len(request.updates):
             raise ProtocolError(f"{len(acks)} acknowledgements", expected=str(len(request.updates)))
         return acks
@@ -228,8 +223,6 @@ class Outboxes:
 
     def _note(self, copy: RequestCopy, node: NodeId, update: JournalUpdate, ack: JournalAck) -> None:
         holder, length = copy.holders[node], len(copy.journal.data)
-        if copy.journal.erased and not copy.journal.parts.keys() >= set(ack.wanted):
-            ack = JournalAck("refused")  # release 0.8.0 would wait for the parts of a deleted result file for ever
         if ack.status != "held":
             self.go_on_without(copy, holder)
             holder.is_refusing = True

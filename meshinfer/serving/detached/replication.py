@@ -35,7 +35,7 @@ from meshinfer.serving.detached.requests import ASK_SECONDS, REACH_SECONDS, Deta
 from meshinfer.serving.detached.storage import CopyStorage
 from meshinfer.serving.detached.store import CopyStore, RequestCopy
 from meshinfer.serving.detached.tombstones import Tombstones, name_of
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.detached import (
@@ -194,7 +194,7 @@ class ReplicatedRequests(DetachedRequests):
                 and (card.paused or not card.takes_nothing),
             )
             for card in self._this_node.mesh.topology().nodes
-            if card.protocol_level >= 1 and card.node_id != own.node_id
+            if card.node_id != own.node_id
         }
 
     async def hand_over(self) -> None:

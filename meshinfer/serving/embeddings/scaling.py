@@ -112,5 +112,5 @@ class Scaling:
         taken = {seat.node_id for each in (*own, *chats) for seat in each.placement.seats}
         taken |= {each for each, at in self._served_at.items() if trio.current_time() < at + EVICTED_SECONDS}
         taken |= node.mesh.doubtful() | node.mesh.out_of_reach()
-        cards = (each for each in node.mesh.topology().nodes if each.runs_embedders and not each.takes_nothing)
+        cards = (each for each in node.mesh.topology().nodes if not each.takes_nothing)
         return tuple(each.node_id for each in cards if each.node_id not in taken)[:256]

@@ -80,7 +80,7 @@ def wanted_kinds(
     held: Iterable[ModelCard],
     others: Iterable[NodeCard],
     *,
-    arithmetic: bool | Arithmetic,
+    arithmetic: Arithmetic,
     engine: str = DEFAULT_ENGINE,
 ) -> dict[str, LayerShape]:
     """Return the weight formats that this node should measure with an engine, each with a layer shape to test.
@@ -133,8 +133,6 @@ class KeptSpeeds:
     memory_tried: bool = False
     memory_ceiling_bytes: Annotated[int, at_least(0)] = 0
     """Memory that the engine had allocated when an allocation was refused; 0 if none was refused."""
-    disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
-    """The disk speed that earlier releases stored here. The agent uses `disk_probe` instead."""
     slow_models: Annotated[tuple[KeptModel, ...], sized(0, SLOW_MODELS_LIMIT)] = ()
 
 
@@ -286,7 +284,6 @@ class SpeedBook:
             tuple(kinds.values())[-KINDS_LIMIT:],
             present.memory_tried or memory is not None,
             memory.usable_bytes if memory and memory.stopped_by == "refused" else present.memory_ceiling_bytes,
-            report.disk_bytes_per_second or present.disk_bytes_per_second,
             present.slow_models,
         )
         self.machines.pop(self.fingerprint, None)

@@ -97,7 +97,7 @@ class ProbePorts:
     """Returns the machine's current fingerprint. It blocks briefly, so it is called in a thread."""
     ask: Callable[[ProbeQuestion], Awaitable[SpeedReport]]
     """Runs a probe process; when cancelled, it returns only after the process has ended. Raises MeshinferError."""
-    arithmetic: bool | Arithmetic
+    arithmetic: Arithmetic
     in_thread: Callable[[Callable[[], Any]], Awaitable[Any]] = trio.to_thread.run_sync
     """Runs a blocking function. Simulations call it directly, because their virtual clock does not wait for threads."""
     is_slowed: Callable[[], bool] = lambda: False
@@ -105,11 +105,6 @@ class ProbePorts:
     own_card: Callable[[], NodeCard] | None = None
     """This node's card. Without it, speeds are not checked for plausibility, and throttling is not noticed."""
     file_name: str = "speed.json"
-    publish_disk: Callable[[float], None] = lambda _bytes_per_second: None
-    """Receives the disk speed stored in `speed.json`.
-
-    This callback exists only for compatibility with code written for earlier releases. The agent uses `disk_probe`.
-    """
     must_give_way: Callable[[], bool] | None = None
     """Returns whether a running probe must stop for the runners. Set only for probes that may start beside runners."""
     load: Callable[[], float] = lambda: 0.0
@@ -342,7 +337,6 @@ class SpeedProbe:
             if before is None or _differ(before.stream_bytes_per_second, new.speed.stream_bytes_per_second):
                 self._published[new.kind] = new.speed
         self._ports.publish_speeds(tuple(replace(new, speed=self._published[new.kind]) for new in speeds))
-        self._ports.publish_disk(book.present.disk_bytes_per_second)
 
     def _calibrated(self, book: SpeedBook, kind: str, measured: NodeSpeed) -> NodeSpeed:
         own_card, known = self._ports.own_card, book.by_kind[kind]
@@ -383,7 +377,7 @@ def step_seconds(
     end: int,
     layers: NodeSpeed,
     head: NodeSpeed,
-    arithmetic: bool | Arithmetic,
+    arithmetic: Arithmetic,
     cache_bytes: int,
 ) -> float:
     """Predicted duration of one session's decode step in layers `[start, end)`, whose KV cache holds `cache_bytes`."""

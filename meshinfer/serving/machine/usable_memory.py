@@ -262,7 +262,7 @@ class UsableMemory:
 
     def _has_standby(self) -> bool:
         card = self._card()
-        return any(each.standby for each in (*(card.backups or ()), *(card.helps or ())))
+        return any(each.standby for each in (*card.backups, *(card.helps or ())))
 
     async def _read_main_memory(self, now: float) -> None:
         is_due = self._usable.is_changing or now >= self._read_at + CHILDREN_SECONDS

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
-from meshinfer.base.errors import MeshinferError, PeerLost, Refused, UnknownModel
+from meshinfer.base.errors import MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.formats.extras import LLAMA, VLM
-from meshinfer.models.manifest import files_digest, has_gguf, has_projector
+from meshinfer.models.manifest import files_digest
 from meshinfer.models.versions import are_namesakes, version_of, versions_in
 from meshinfer.topology.card import ModelVersion
 from meshinfer.topology.graph import Topology
@@ -148,14 +148,9 @@ class ModelCards:
         """Drop the model's cached cards, so that `get` asks a holder again."""
         self._remembered = OrderedDict((key, info) for key, info in self._remembered.items() if key[0] != model_id)
 
-    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
+    async def _on_request(self, _peer: NodeId, payload: bytes) -> bytes:
         model_id = decode(ModelInfoRequest, payload).model_id
         stored = list(filter(None, (self._local(model_id), self._local_part(model_id))))
-        if stored and (asker := self._topology().by_id.get(peer)) and not (asker.reads_gguf and asker.reads_images):
-            # Withhold GGUF or projector files from an older peer, which would reject their names.
-            stored = [info for info in stored if not (has_projector(info) if asker.reads_gguf else has_gguf(info))]
-            if not stored:
-                raise Refused(f"{model_id} is stored in GGUF format", do=f"update meshinfer on {asker.name}")
         local = max(stored, key=lambda info: info.pulled_at_ms, default=None)
         if local is None:
             raise UnknownModel(f"this node does not hold {model_id[:128]!r}")

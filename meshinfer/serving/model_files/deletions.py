@@ -187,7 +187,7 @@ class ModelDeletions:
 
         async def ask(card: NodeCard) -> None:
             report = _unreached(card, request.model_id)
-            if card.node_id not in away and card.model_records is not None:
+            if card.node_id not in away:
                 with suppress(MeshinferError):
                     report = await self._ask(card.node_id, request)
             reports.append((card.name, report))
@@ -315,11 +315,8 @@ def _files_on(card: NodeCard, model_id: ModelId) -> bool:
 
 
 def _unreached(card: NodeCard, model_id: ModelId) -> CopiesReport:
-    """Build the deletion report for a node that is unreachable or runs an earlier release."""
+    """Build the deletion report for a node that is unreachable."""
     is_whole = any(each.model_id == model_id for each in card.models)
     what = "a copy" if is_whole else "some layers"
-    if card.model_records is None:
-        remains = f"{what}, because it runs an earlier release; run `meshinfer rm {model_id}` there"
-        return CopiesReport(keeps_model=is_whole, remains=(remains,))
     unless = ", or for good if it was pulled there" if is_whole else ""
     return CopiesReport(deletes=True, keeps_model=is_whole, remains=(f"{what}, until that laptop is back{unless}",))

@@ -117,7 +117,7 @@ class SpareLayers:
         if self._settled(digest) != placement:
             return
         own, cards, now = self._node.own_card(), self._node.mesh.topology().by_id, trio.current_time()
-        kept = _layers(useful) | _layers((each.seat.start, each.seat.end) for each in own.backups or () if each.standby)
+        kept = _layers(useful) | _layers((each.seat.start, each.seat.end) for each in own.backups if each.standby)
         for seat in placement.seats:
             holder = cards[seat.node_id]
             if holder.machine_id == own.machine_id or not has_files(holder, placement, seat.start, seat.end):
@@ -138,7 +138,7 @@ def disk_use(own: NodeCard, placements: Sequence[Placement], store: BlockStore) 
         running = _layers((seat.start, seat.end) for seat in seats if seat.node_id == own.node_id)
         if stored := _layers(span for part in own.parts if part.digest == digest for span in part.layers):
             spare_bytes += part_bytes[digest] * len(stored - running) // len(stored)
-        backed = {range(each.seat.start, each.seat.end) for each in own.backups or () if each.seat in seats}
+        backed = {range(each.seat.start, each.seat.end) for each in own.backups if each.seat in seats}
         replica_bytes += sum(store.bytes_within(digest, layers) for layers in backed if running.isdisjoint(layers))
     layer_bytes = sum(part_bytes.values()) - spare_bytes
     if own.main_node_id:  # an additional GPU's node: the main node counts their shared stores

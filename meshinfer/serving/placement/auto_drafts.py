@@ -42,7 +42,6 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.stored_drafts import CARDS_SECONDS, StoredDrafts
 from meshinfer.serving.placement.next_placements import with_memory_of
-from meshinfer.serving.placement.planners import possible_planners
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.topology.graph import Topology
@@ -140,7 +139,7 @@ class AutoDrafts:
                 if held - known:
                     tried.clear()
                     for model_id, _ in sorted(held):
-                        if node.node_id in possible_planners(node, model_id):
+                        if node.plans_for(model_id):
                             with suppress(MeshinferError, OSError):
                                 await stored.of((await node.model_cards.get(model_id)).card)
                 own = [each for each in node.instances() if node.node_id in each.placement.node_ids] if held else []
@@ -160,7 +159,7 @@ class AutoDrafts:
         """
         watch = self._node.mesh.changes()
         while True:
-            off = {card.node_id for card in self._node.mesh.topology().nodes if card.speculates is False}
+            off = {card.node_id for card in self._node.mesh.topology().nodes if not card.speculates}
             ready = (each.placement for each in self._node.instances() if each.state == "ready")
             known = self._were_off | {each.model_id: off.intersection(each.node_ids) for each in ready}
             if (were_off := {model_id: nodes for model_id, nodes in known.items() if nodes}) != self._were_off:
@@ -228,7 +227,7 @@ def _loaded(placement: Placement, seat: Seat, topology: Topology) -> list[AutoDr
     node = topology.by_id[seat.node_id]
     running = {(each.placement_id, each.seat_index) for each in node.seats if each.state not in {"leased", "failed"}}
     same = (each for each in node.placements if each.model_digest == placement.model_digest and seat in each.seats)
-    standbys = (*(node.backups or ()), *(node.helps or ()))
+    standbys = (*node.backups, *(node.helps or ()))
     return [
         *(each.auto_draft for each in same if (each.placement_id, each.seats.index(seat)) in running),
         *(None for each in standbys if (each.model_id, each.standby) == (placement.model_id, seat)),

@@ -17,7 +17,7 @@ from functools import partial
 import msgspec
 import trio
 
-from meshinfer.base.errors import MeshinferError, Refused
+from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.serving.placement.waiting import NodeWaits
 from meshinfer.serving.this_node import ThisNode
@@ -32,8 +32,6 @@ FILE_NAME = "chosen-placements"
 CALL_SECONDS = 5.0
 _FAILED_SECONDS = 2.0
 """Delay before sending the choices again to a node that did not reply."""
-REFUSED_SECONDS = 60.0
-"""Delay before sending the choices again to a node that refused them. The node may only have been overloaded."""
 
 
 def _as_choice(placement: Placement) -> Placement:
@@ -51,19 +49,10 @@ class ChosenPlacements:
         self.latest: dict[ModelId, ChosenPlacement] = {each.model_id: each for each in stored}
         self._acknowledged: dict[tuple[NodeId, int], dict[ModelId, ChosenPlacement]] = {}
         """The choices that each connected node has acknowledged, by node id and incarnation."""
-        self._refusing: set[NodeId] = set()
         self._retry_at: dict[NodeId, float] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._writing = trio.Lock()
         this_node.transport.serve(CHOICE, self._on_choice)
-
-    @property
-    def has_earlier_release(self) -> bool:
-        """Whether a connected node runs a release too old to record users' chosen placements.
-
-        If so, restoring a recorded placement could undo a newer choice that a user made on that node.
-        """
-        return bool(self._refusing)
 
     async def placed(self, request: Place, placement: Placement) -> None:
         """Record or clear the model's chosen placement after a user's `request` has led to `placement`."""
@@ -110,10 +99,9 @@ class ChosenPlacements:
         if model_id in self.latest or is_away or self._node.model_cards.holders(model_id):
             await self._record(ChosenPlacement(model_id, 0))
 
-    def exchange_at(self, *, after_refusal: bool) -> float:
-        """When `exchange` has work next, or infinity. Nodes that have refused count only with `after_refusal`."""
-        peers = (each for each in self._behind() if after_refusal or each not in self._refusing)
-        return min((self._retry_at.get(each, -math.inf) for each in peers), default=math.inf)
+    def exchange_at(self) -> float:
+        """When `exchange` has work next, or infinity."""
+        return min((self._retry_at.get(each, -math.inf) for each in self._behind()), default=math.inf)
 
     async def exchange(self) -> None:
         """Send each connected node its unacknowledged choices, and adopt any newer ones that it returns."""
@@ -128,7 +116,6 @@ class ChosenPlacements:
         peers = sorted(live.keys() & self._node.transport.peers()) if self.latest else []
         keys = [(each, live[each].incarnation) for each in peers]
         self._acknowledged = {key: self._acknowledged.get(key, {}) for key in keys}
-        self._refusing.intersection_update(peers)
         self._retry_at = {peer: at for peer, at in self._retry_at.items() if peer in peers}
         return {peer: known for (peer, _), known in self._acknowledged.items() if known != self.latest}
 
@@ -139,10 +126,6 @@ class ChosenPlacements:
                     decode(ChosenPlacement, await self._node.mesh.call(peer, CHOICE, encode(choice), CALL_SECONDS))
                 )
                 known[choice.model_id] = choice
-                self._refusing.discard(peer)
-        except Refused:
-            self._refusing.add(peer)
-            self._retry_at[peer] = trio.current_time() + REFUSED_SECONDS
         except MeshinferError as error:
             self._retry_at[peer] = trio.current_time() + _FAILED_SECONDS
             log.debug("%s gets the chosen placements later: %s", self._node.called(peer), error)

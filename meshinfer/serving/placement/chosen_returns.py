@@ -91,7 +91,7 @@ class ChosenReturns:
     def _missed_choice(self, instance: Instance) -> ChosenPlacement | None:
         """Return the user's choice if `instance` is its model's first instance, and none runs as chosen."""
         node, running = self._node, instance.placement
-        choice = None if self.choices.has_earlier_release else self.choices.latest.get(running.model_id)
+        choice = self.choices.latest.get(running.model_id)
         if choice is None or (chosen := choice.placement) is None or any(map(node.is_removed, chosen.node_ids)):
             return None
         present = [each for each in node.instances_of(running.model_id) if not self._planner.is_deleted(each)]

@@ -92,11 +92,6 @@ def _verdict(claim: MemoryClaim, work: MemoryClaim, *, has_turn: bool, is_draini
     return "hold" if rank == work.rank and not (has_turn and claim.respects_turns) else "run"
 
 
-def _claims_on(card: NodeCard) -> list[MemoryClaim]:
-    """The claims of a card. Releases up to 0.8.0 name only the holders."""
-    return [*card.claims] or [MemoryClaim("", card.awaited, respects_turns=False)] * bool(card.awaited)
-
-
 @dataclass(frozen=True, slots=True)
 class _LastClaim:
     """The latest claim for a model that is still loaded."""
@@ -247,7 +242,7 @@ class MemoryClaims:
     # --- the view -------------------------------------------------------------------------------
 
     def _in_view(self) -> list[MemoryClaim]:
-        return [claim for card in self._this_node.mesh.topology().nodes for claim in _claims_on(card)]
+        return [claim for card in self._this_node.mesh.topology().nodes for claim in card.claims]
 
     def _turn_seconds(self, *wanted: str) -> float:
         cards, (least, most) = self._this_node.mesh.topology().nodes, _TURN_SECONDS
@@ -306,5 +301,4 @@ class MemoryClaims:
         claims = tuple(replace(each, holders=tuple(sorted(merged[each]))[:MAX_CLAIMS]) for each in ranked)
         if claims != self._announced:
             self._announced = claims
-            awaited = sorted({model_id for each in claims if each.rank <= 0 for model_id in each.holders})
-            self._this_node.announce(claims=claims, awaited=tuple(awaited))
+            self._this_node.announce(claims=claims)

@@ -158,9 +158,8 @@ class Eviction:
         return False
 
     async def _lacks_memory(self, request: Place) -> bool:
-        """Whether to try `last_resorts`: some node supports them, and evictions cannot make `request` fit."""
-        can_help = any(node.kv_formats or node.devices for node in self._this_node.mesh.topology().nodes)
-        return can_help and not await self._planner.fits(request, self._evictable(request.model_id))
+        """Whether to try `last_resorts`: evictions cannot make `request` fit."""
+        return not await self._planner.fits(request, self._evictable(request.model_id))
 
     async def _place_first(self, ladder: Ladder, evicts: bool) -> Placed:
         if not evicts:
@@ -430,7 +429,7 @@ class Eviction:
         except (PeerLost, DeadlineExceeded):
             # Treat the instance as busy: either its node replies soon, or the instance breaks and frees its memory.
             return IdleTime(is_idle=False)
-        except MeshinferError as error:  # the node runs a release without eviction
+        except MeshinferError as error:
             log.info("%s cannot be evicted now: %s", instance.placement.model_id, error)
             return None
 

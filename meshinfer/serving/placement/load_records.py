@@ -12,9 +12,6 @@
 A record's stamp exceeds those of all the model's records that its author knows. So clocks decide only between commands
 whose nodes were apart. Requests leave no stamp. Each node compares its last one with the time of a new unload, converted
 from the author's clock.
-
-Nodes of earlier releases forward these records, but write none. While one is present, any instance may be the result of
-its request, and so stays.
 """
 
 from __future__ import annotations
@@ -41,8 +38,6 @@ _OBJECTION_SECONDS = 5.0
 
 Raising it keeps the memory of a returning laptop occupied for longer.
 """
-_RECORDING_LEVEL = 2
-"""The `PROTOCOL_LEVEL` from which nodes write these records."""
 
 
 def _clock_ms() -> int:
@@ -82,7 +77,7 @@ class LoadRecords:
 
     def is_unloaded(self, model_id: ModelId) -> bool:
         """Whether a user has unloaded the model, and nobody can have asked for it since."""
-        return self._is_last_unloaded(model_id) and not (self._is_reused_here(model_id) or self._has_earlier_release())
+        return self._is_last_unloaded(model_id) and not self._is_reused_here(model_id)
 
     def options(self, model_id: ModelId) -> str:
         """The options of the model's latest load, as they were passed to `note_load`."""
@@ -160,9 +155,6 @@ class LoadRecords:
 
     async def _write_due(self) -> None:
         reused = {each for each in self._used_at_ms if self._is_last_unloaded(each) and self._is_reused_here(each)}
-        running = {each.placement.model_id for each in self._instances() if each.state != "broken"}
-        if (unexplained := set(filter(self._is_last_unloaded, running))) and self._has_earlier_release():
-            reused |= unexplained
         records = [_record(REUSE, each, self.stamp(UNLOAD, each)) for each in sorted(reused)]
         records += [self._timed_record(EXPIRY, each) for each in sorted(self._expired)]
         self._expired.clear()
@@ -177,9 +169,6 @@ class LoadRecords:
 
     def _is_reused_here(self, model_id: ModelId) -> bool:
         return model_id in self._used_at_ms and not self.is_after(self._used_at_ms[model_id], UNLOAD, model_id)
-
-    def _has_earlier_release(self) -> bool:
-        return any(card.protocol_level < _RECORDING_LEVEL for card in self._node.mesh.topology().nodes)
 
     def is_after(self, at_ms: int, kind: str, model_id: ModelId) -> bool:
         """Whether the model's record of this kind was written after `at_ms` on this node's clock."""
@@ -208,5 +197,4 @@ class LoadRecords:
 
 
 def _record(kind: str, model_id: ModelId, at_ms: int, **parameters: Any) -> ModelRecord:
-    # Earlier releases drop unknown fields when they forward a record, but keep all `parameters`.
     return ModelRecord(kind, model_id, at_ms=at_ms, settings=ModelSettings(parameters=parameters))

@@ -82,7 +82,7 @@ class VoluntaryMoves:
         async with trio.open_nursery() as tasks:
             while True:
                 now, instances = trio.current_time(), self._node.instances()
-                deadline = min(self._start_exchange(tasks, instances, now), self._start_moves(tasks, instances, now))
+                deadline = min(self._start_exchange(tasks, now), self._start_moves(tasks, instances, now))
                 with trio.move_on_at(deadline) as self._sleep:
                     await watch.changed()
                     if self._speed:
@@ -91,7 +91,7 @@ class VoluntaryMoves:
     def _wake(self) -> None:
         self._sleep.cancel()
 
-    def _start_exchange(self, tasks: trio.Nursery, instances: tuple[Instance, ...], now: float) -> float:
+    def _start_exchange(self, tasks: trio.Nursery, now: float) -> float:
         """Send the choices to the nodes that lack them, if that is due. Returns when to check again."""
         if self._chosen is None or self._is_exchanging:
             return math.inf
@@ -102,7 +102,7 @@ class VoluntaryMoves:
             self._is_exchanging = False
             self._wake()
 
-        if (due_at := choices.exchange_at(after_refusal=bool(instances))) > now:
+        if (due_at := choices.exchange_at()) > now:
             return due_at
         self._is_exchanging = True
         tasks.start_soon(exchange)

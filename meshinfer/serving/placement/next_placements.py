@@ -308,7 +308,7 @@ def loaded_ahead(instance_id: InstanceId, among: Topology) -> Iterator[Placement
 
 def _backed_up(instance_id: InstanceId, among: Topology) -> Iterator[Placement]:
     """Recover the placement of a single-node instance whose node is lost, from the reports of its backup nodes."""
-    reports = (each for card in among.nodes for each in card.backups or () if each.instance_id == instance_id)
+    reports = (each for card in among.nodes for each in card.backups if each.instance_id == instance_id)
     found = {each.placement.placement_id: each.placement for each in reports if each.placement}
     return (each for _, each in sorted(found.items()) if each.is_whole and among.by_id.keys().isdisjoint(each.node_ids))
 

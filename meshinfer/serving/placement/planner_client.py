@@ -7,7 +7,7 @@
            ◀─ placed ──
     origin waits until the instance is ready in its own view
 
-All origins derive the same order of planners for a model (`planners`), so simultaneous requests reach the same planner.
+All origins derive the same order of planners for a model (`election`), so simultaneous requests reach the same planner.
 If a planner does not answer, the origin asks the next one, and plans locally when it reaches itself in that order.
 
 If the default KV cache pool does not fit, the origin asks for smaller ones and evicts idle models (`eviction`). A pool
@@ -43,6 +43,7 @@ from meshinfer.base.shared_work import SharedWork
 from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import NodeAway
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import STRANGER_SECONDS, Instance
 from meshinfer.serving.placement.chosen_placements import ChosenPlacements
 from meshinfer.serving.placement.disk_failover import DiskFailovers
@@ -56,7 +57,6 @@ from meshinfer.serving.placement.leasing import NEWS_SECONDS
 from meshinfer.serving.placement.load_records import LoadRecords
 from meshinfer.serving.placement.next_placements import satisfies
 from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.placement.planners import planners
 from meshinfer.serving.placement.pool_growth import PoolGrowth
 from meshinfer.serving.placement.remembered_loads import RememberedLoads
 from meshinfer.serving.placement.repairs import HandOvers, Repairs
@@ -64,7 +64,6 @@ from meshinfer.serving.placement.slot_growth import SlotGrowth
 from meshinfer.serving.reachability import while_within_reach, within_reach
 from meshinfer.serving.records.registry import ModelRegistry
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import PLACE, Deletion, Place, Placed
 from meshinfer.wire.requests import NotReady, Waiting
@@ -321,14 +320,7 @@ class PlannerClient:
 
     async def place(self, request: Place) -> Placed:
         """Have the elected planner place an instance. If it does not answer, ask the next one."""
-        among, draft = (
-            within_reach(self._this_node) & self._this_node.staying(),
-            (request.placement or request.workload).draft,
-        )
-        names_engine = LLAMA_ENGINE in (
-            request.placement.engines if request.placement else (request.constraints.engine,)
-        )
-        order = await planners(self._this_node, request.model_id, among, draft, names_engine=names_engine)
+        order = elect(request.model_id, within_reach(self._this_node) & self._this_node.staying())
         asked = encode(replace(request, deleted_epoch=self._local_planner.deleted_epoch(request.model_id)))
         for planner in order:
             if planner == self._this_node.node_id:

@@ -44,6 +44,7 @@ from meshinfer.planning.search.settling import Settling
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.caches.awaiting import BlockWaits
 from meshinfer.serving.dormancy import wake_mesh
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import Instance, can_stand_in, is_copy_of, is_extra_among
 from meshinfer.serving.placement.auto_drafts import AutoDrafts
 from meshinfer.serving.placement.last_placements import LastPlacements
@@ -55,7 +56,6 @@ from meshinfer.serving.placement.next_placements import (
     satisfies,
     with_memory_of,
 )
-from meshinfer.serving.placement.planners import possible_planners
 from meshinfer.serving.placement.seat_calls import SeatCalls
 from meshinfer.serving.placement.view_waits import wait_for_view
 from meshinfer.serving.placement.waiting import NodeWaits
@@ -183,8 +183,7 @@ class PlannerService:
     async def place_copy(self, source: Instance, plan: Plan) -> Placed:
         """Place `plan` as an extra instance of `source`, or as its next epoch if the seats are the same.
 
-        The origin calls this locally, because an elected planner of an earlier release would drop
-        `Placement.copy_depth`. It raises the same errors as `place`.
+        The origin calls this locally, since it has the plan already. It raises the same errors as `place`.
         """
         placement = plan.placement
 
@@ -407,7 +406,7 @@ class PlannerService:
         holders = set(instance.placement.node_ids)
         live = self._this_node.mesh.topology().by_id.keys()
         connected = live & {self._this_node.node_id, *self._this_node.transport.peers()}
-        planner = possible_planners(self._this_node, instance.placement.model_id)
+        planner = elect(instance.placement.model_id, self._this_node.staying())[:1]
         freed, unconfirmed = await self._calls.tell_all(holders.union(connected, planner), DELETE, deletion)
         if not holders.isdisjoint(unconfirmed):
             self.missed_deletions[instance.instance_id] = instance, is_automatic

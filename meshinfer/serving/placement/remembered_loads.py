@@ -65,7 +65,7 @@ The search is needed because a deletion contains only the instance id.
 
 @dataclass(frozen=True, slots=True)
 class _Stamped:
-    """The field that an entry of `loads.json` has beside those of `Place`. Earlier releases ignore and omit it."""
+    """The field that an entry of `loads.json` has beside those of `Place`. Files of 0.8.0 and before lack it."""
 
     at_ms: Annotated[int, between(0, 2**53)] = 0
 
@@ -188,7 +188,7 @@ class RememberedLoads:
                     self._wanted.pop(model_id, None)
                 self._unsaved.notify()
             elif (at_ms := records.stamp(LOAD, model_id)) > self._stamps[model_id]:
-                with suppress(msgspec.MsgspecError):  # a later release may have options that this one rejects
+                with suppress(msgspec.MsgspecError):  # a stored record may be damaged
                     self._loads[model_id] = msgspec.json.decode(records.options(model_id), type=Place)
                 self._stamps[model_id] = at_ms
                 self._unsaved.notify()

@@ -18,11 +18,10 @@ from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.serving.absences import NodeAway
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.next_placements import is_faster_to_go_back, loaded_ahead
 from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.placement.planners import is_elected, possible_planners
 from meshinfer.serving.reachability import within_reach
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
@@ -122,7 +121,7 @@ class Repairs:
     def _should_repair(self, instance: Instance) -> bool:
         return (
             instance.state == "broken"
-            and self._this_node.node_id in possible_planners(self._this_node, instance.placement.model_id)
+            and self._this_node.plans_for(instance.placement.model_id)
             and not self._this_node.is_outdated(instance)
             and not self._is_unloaded(instance.placement.model_id)
             and not (self._has_failed(instance) and self._failed_repairs[instance.instance_id] >= MOST_FAILED_REPAIRS)
@@ -158,7 +157,7 @@ class Repairs:
         failure: MeshinferError | None = None
         try:
             async with self._limiter, waits.explaining(model_id):
-                if await is_elected(self._this_node, model_id, instance.placement.draft):
+                if self._this_node.plans_for(model_id):
                     await waits.check_repair_is_due(model_id)
                     has_failed = self._has_failed(instance)
                     await self._planner.repair(instance)

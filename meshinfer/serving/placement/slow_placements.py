@@ -35,10 +35,10 @@ from meshinfer.planning.devices.engine_choice import is_measured
 from meshinfer.planning.devices.engines import MLX_ALONE
 from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.planner import predict_placement
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.recent_requests import recent_sizes, typical_sizes
 from meshinfer.planning.search.improvements import Improvements
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.settling import LEAST_GAIN, Settling, can_shift, move_seconds
 from meshinfer.planning.search.stage_hosts import REQUESTS_PER_MOVE
 from meshinfer.planning.workload import Constraints, Workload
@@ -46,7 +46,6 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.move_gate import LOOK_SECONDS, MOVE_SECONDS, MoveBackoff, MoveProposal
 from meshinfer.serving.placement.next_placements import NextPlacements, with_memory_of
 from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.placement.planners import is_elected, possible_planners
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Seat
@@ -167,7 +166,7 @@ class SlowPlacements:
             and not placement.is_fixed
             and not placement.embedder  # an embedder gets more instances instead of moving
             and (len(node.staying()) > 1 or bool(node.own_card().devices))  # a lone node may change engine or devices
-            and node.node_id in possible_planners(node, placement.model_id)
+            and node.plans_for(placement.model_id)
             and not self._planner.is_extra(instance)
         )
 
@@ -219,7 +218,7 @@ class SlowPlacements:
 
     async def _faster(self, instance: Instance, better: Improvements) -> _Faster | None:
         node, placement = self._this_node, instance.placement
-        if not await is_elected(node, placement.model_id, placement.draft):
+        if not node.plans_for(placement.model_id):
             return None
         card = await node.with_draft((await node.model_cards.get(placement.model_id)).card, placement.draft)
         topology = with_memory_of(node.mesh.topology(), instance.instance_id)

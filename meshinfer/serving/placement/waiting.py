@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 import trio
@@ -129,7 +129,14 @@ class NodeWaits:
     def _restore(self) -> None:
         """Load the saved absences, converting their wall-clock times to the monotonic clock."""
         # An unreadable file is harmless: error messages then cannot name the absent nodes.
-        for each in read_state(self._path, list[Absence], is_msgpack=True) or ():
+        stored = read_state(self._path, list[dict[str, Any]], is_msgpack=True) or []
+        try:
+            for each in stored:  # cards that 0.9.0 or earlier stored have null in fields that now have a default
+                each["card"] = {name: value for name, value in each["card"].items() if value is not None}
+            absences = msgspec.convert(stored, list[Absence])
+        except (KeyError, AttributeError, msgspec.ValidationError):
+            return
+        for each in absences:
             since = trio.current_time() - max(0.0, time.time() - each.since)
             self._absences.absent.setdefault(each.card.node_id, replace(each, since=since))
             self._stored.add(each.card.node_id)

@@ -258,7 +258,7 @@ class SharedPrefill:
             if spare_seconds < plan.gain_seconds / 4:
                 raise StageFailed(seat.node_id, NoRoom("its disk lacks too much of the cached prefix"))
         await stages.catch_up(start, plan.gain_seconds)
-        limits = (each.largest_chunk_tokens or each.chunk_tokens for each in stages.opened.values())
+        limits = (each.largest_chunk_tokens for each in stages.opened.values())
         chunk_tokens = min(
             plan.chunk_tokens, MAX_ACTIVATION_BYTES // max(1, 4 * card.activation_elements_per_token), *limits
         )

@@ -192,9 +192,7 @@ class ReplicatedRegistry(ModelRegistry):
         return {
             card.node_id: card.model_records
             for card in self._this_node.mesh.topology().nodes
-            if card.node_id != self._this_node.node_id
-            and card.model_records is not None
-            and card.model_records != self._digest
+            if card.node_id != self._this_node.node_id and card.model_records != self._digest
         }
 
     async def _merge(

@@ -1,7 +1,7 @@
 """Records the peers whose runners this node cannot reach, although their agents are connected. Pure.
 
 Channels can be opened if either node can dial the other, or a third one relays (`transport.router`). So a blocked path
-means that a firewall changed after the agents connected, or that one node runs an earlier release. The mesh sees such a
+means that a firewall changed after the agents connected. The mesh sees such a
 path as healthy, and every new epoch that uses it would fail like the last one. Therefore this node lists the blocked
 peer on its card for a while, and planners avoid the path if they can.
 """

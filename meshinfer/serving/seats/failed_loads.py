@@ -1,7 +1,7 @@
 """Remembers this node's failed loads, so that they are not retried.
 
 A seat whose load would fail again gets the cached error, and starts no runner. This applies whatever triggered the
-load: a request, a repair, a standby or a planner of an earlier release. The record is kept locally, because only this
+load: a request, a repair or a standby. The record is kept locally, because only this
 node sees all of its failures and can detect changes to its files.
 
     the load ended with                            it is tried again

@@ -6,12 +6,11 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from meshinfer.models.formats.extras import VLM
 from meshinfer.planning.capacity.extra_slots import with_all_slots
 from meshinfer.planning.capacity.memory import activation_bytes, seat_memory
 from meshinfer.planning.costs.chunks import chunk_cost, holds_scores, prompt_padding
 from meshinfer.planning.model_card import with_kv_format, with_vision
-from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.runner_progress import offload_first_use_seconds, offload_seconds
@@ -110,7 +109,6 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
     nodes = [topology.by_id[node] for node in placement.node_ids]
     first_use = [offload_first_use_seconds(seat.offload) for seat in placement.seats]
-    rolls_back = all(node.rolls_back_vlm if held.card.extra == VLM else node.rolls_back for node in nodes)
     is_measured = not any(stage.assumed for stage in predicted.stages)
     cost = chunk_cost(held.card, placement, topology.nodes) if is_measured else ChunkCost()
     return StepsInFlight(
@@ -118,11 +116,10 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
         predicted.chunks_in_flight,
         not holds_scores(held.card, placement, topology.by_id),
         compile_seconds,
-        rolls_back=rolls_back,
         speculates=speculates,
         weight_bytes=held.card.weight_bytes(0, placement.layer_count, this_node.own_card().arithmetic),
         chunk_cost=cost,
-        prompt_padding=prompt_padding(held.card, placement, nodes, cost),
+        prompt_padding=prompt_padding(held.card, placement, cost),
         chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),
         first_use_seconds=max(*first_use, *(node.first_use_seconds for node in nodes)),
     )

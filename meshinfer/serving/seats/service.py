@@ -22,7 +22,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.planning.capacity.extra_slots import extra_slot_bytes
-from meshinfer.planning.planner import seat_memory
+from meshinfer.planning.capacity.memory import seat_memory
 from meshinfer.serving.dormancy import wake_node
 from meshinfer.serving.instances import Instance, instances
 from meshinfer.serving.seats.backups import Backups

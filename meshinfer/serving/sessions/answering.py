@@ -168,8 +168,6 @@ class Answering:
             FreePlaceElsewhere: the request is queued here, and another instance has a free slot.
         """
         self.attempts.log.continue_on(instance.placement)
-        if self._scores_from:
-            self._require_scoring(instance)
         self._report_repair(instance)
         outcome = await self._prepare_cache(instance)
         # Update this only now, because `_prepare_cache` fetches KV blocks from the previous instance.
@@ -181,16 +179,6 @@ class Answering:
         """The position of the first prompt token whose log-probability is still missing, or 0 if none is needed."""
         position = len(self.attempts.log.scores) + 1
         return position if self.request.scores_prompt and position < len(self.request.prompt_ids) else 0
-
-    def _require_scoring(self, instance: Instance) -> None:
-        cards = self.this_node.mesh.topology().by_id
-        for node in instance.placement.node_ids:
-            if node in cards and not cards[node].scores_prompts:
-                raise BadInput(
-                    f"node {self.this_node.called(node)} runs {self.request.model_id} with an earlier release, "
-                    "which cannot compute the log-probabilities of a prompt",
-                    do="update meshinfer there, or omit 'echo' or 'logprobs'",
-                )
 
     def _report_repair(self, instance: Instance) -> None:
         """Report the lost nodes to the client if the repair was so fast that the request never waited."""
@@ -334,10 +322,6 @@ class Answering:
         """Build the `OpenSession` record that continues the response until the context reaches `tokens`."""
         request, attempts = self.request, self.attempts
         token_log, emitted = attempts.log, len(attempts.log.emitted)
-        cards = self.this_node.mesh.topology().by_id
-        # A salted request may use the prefix cache only if all nodes support salts. Earlier releases would ignore the
-        # salt.
-        has_own_cache = all(node in cards and cards[node].salts_cache for node in instance.placement.node_ids)
         return OpenSession(
             session_id=request.session_id,
             instance_id=instance.instance_id,
@@ -349,7 +333,7 @@ class Answering:
             sampling=request.sampling,
             resumed=attempts.is_interrupted or emitted > 0,
             has_grammar=bool(request.grammar),
-            shares_caches=request.shares_caches and (has_own_cache or not request.cache_salt),
+            shares_caches=request.shares_caches,
             guesses=request.guesses and self.this_node.settings.speculative_decoding,
             client=request.client,
             outline=request.outline,

@@ -180,9 +180,7 @@ class IdlePrefills:
         clears = node.own_card().cache_rules.clears_since(turn.cache_rules)
         return (
             trio.current_time() < turn.ends_at
-            and bool(cards[0] and cards[0].yields_prefills)
             and all(each and not (each.on_battery or each.draining) for each in cards)
-            and all(each and (each.salts_cache or not answered.cache_salt) for each in cards)
             and not (self._is_on_battery and node.node_id in nodes)
             and {ALL_MODELS, answered.model_id}.isdisjoint(clears)
             and not (node.is_leaving or node.is_outdated(instance) or self._planner.is_deleted(instance))

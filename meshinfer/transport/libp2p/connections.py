@@ -54,7 +54,7 @@ from meshinfer.transport.calls import read_exactly
 from meshinfer.transport.host_names import HostNames
 from meshinfer.transport.keyring import Keyring
 from meshinfer.transport.libp2p.identity import node_id_of
-from meshinfer.transport.membership_proof import NotProved, WasRemoved, prove_membership
+from meshinfer.transport.membership_proof import NotProved, OtherProtocol, WasRemoved, prove_membership
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.transport.packet_limits import PacketLimits
 from meshinfer.transport.shared_port import SharedPort
@@ -189,9 +189,11 @@ class Admission(TransportUpgrader):
         try:
             proved = await prove_membership(secure, key, role, *ids, earlier, is_removed=is_removed)
         except NotProved as refusal:
+            if isinstance(refusal, OtherProtocol):
+                self._keyring.on_other_protocol(node, refusal.version)
             if isinstance(refusal, WasRemoved):
                 self._keyring.rejected(node, has_current_key=refusal.has_current_key)
-            elif not is_removed:
+            elif not (is_removed or (isinstance(refusal, OtherProtocol) and node in self._keyring.members)):
                 self._log_once(remote, raw_conn, refusal)
             raise SecurityUpgradeFailure(str(refusal)) from refusal
         except IOException as error:

@@ -516,7 +516,7 @@ class Libp2pTransport:
     async def _follow_topic(self, subscription: ISubscriptionAPI) -> None:
         """Receive gossip, and switch to the new key's topic whenever the mesh key changes.
 
-        The switch lets nodes of earlier releases join with the new join code.
+        A node that joins later knows only the new key, and so only its topic.
         """
         while True:
             topic = topic_of(self._keyring.current.mesh_id)

@@ -40,11 +40,11 @@ async def test_a_clear_takes_one_node_one_model_or_everything(tmp_path: Path) ->
 
 async def test_nodes_that_were_not_reached_are_named(tmp_path: Path) -> None:
     async with running(tmp_path) as server:
-        server.backend.cache.failures = {NODE_IDS[1]: DeadlineExceeded("late"), NODE_IDS[2]: Refused("unknown method")}
+        server.backend.cache.failures = {NODE_IDS[1]: DeadlineExceeded("late"), NODE_IDS[2]: Refused("it is leaving")}
         server.backend.missing.append(MemberEntry(NodeId("away"), "asleep", "dead", "silent", 0.0))
         answer = (await server.http("DELETE", "/cache")).json()
-        assert [node["state"] for node in answer["nodes"]] == ["on", "unsupported"]
-        assert [node["name"] for node in answer["unreached"]] == ["asleep", "laptop-1"]
+        assert [node["state"] for node in answer["nodes"]] == ["on"]
+        assert [node["name"] for node in answer["unreached"]] == ["asleep", "laptop-1", "laptop-2"]
 
 
 async def test_the_switches_of_node_and_mesh_are_separate(tmp_path: Path) -> None:

@@ -7,14 +7,15 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.wire.codec import PROTOCOL_VERSION
 from meshinfer.wire.roster import RosterEntry
 from tests.api.api_server import MODEL, running
 from tests.tools.backend import NODE_IDS, FakeBackend
 
 OTHERS = (
     RosterEntry(NodeId("12D3KooWOldRelease"), "old"),
-    RosterEntry(NodeId("12D3KooWAsleep"), "asleep", changes_key=True),
-    RosterEntry(NodeId("12D3KooWSecondGpu"), "laptop-1-gpu1", NODE_IDS[1], changes_key=True),
+    RosterEntry(NodeId("12D3KooWAsleep"), "asleep", protocol=PROTOCOL_VERSION),
+    RosterEntry(NodeId("12D3KooWSecondGpu"), "laptop-1-gpu1", NODE_IDS[1]),
 )
 
 
@@ -28,12 +29,13 @@ async def test_earlier_releases_are_named_beforehand_and_a_laptop_goes_with_its_
     async with running(tmp_path, backend=(backend := with_members(tmp_path, *OTHERS))) as server:
         backend.pausing.needed_by = [ModelId(MODEL)]
         preview = (await server.http("GET", "/members/LAPTOP-1")).json()
-        assert (preview["need_code"], preview["needed_by"], backend.roster.roster.removed) == (["old"], [MODEL], ())
+        assert (preview["needed_by"], backend.roster.roster.removed) == ([MODEL], ())
+        assert [(each["name"], each["is_newer"]) for each in preview["other_releases"]] == [("old", False)]
         removal = (await server.http("DELETE", "/members/laptop-1")).json()
-        assert (removal["updated"], removal["away"], removal["need_code"]) == (
+        assert (removal["updated"], removal["away"], removal["other_releases"]) == (
             ["laptop-0", "laptop-2"],
-            ["asleep"],
-            ["old"],
+            ["old", "asleep"],
+            preview["other_releases"],
         )
         assert backend.pausing.handed_over == [NODE_IDS[1]]
         assert set(backend.roster.roster.removed) == {NODE_IDS[1], OTHERS[2].node_id}

@@ -35,7 +35,7 @@ class OpenBackend(FakeBackend):
 
     def topology(self) -> Topology:
         plain = super().topology()
-        cards = (replace(card, api_url=url, protocol_level=1) for card, url in zip(plain.nodes, self.urls, strict=True))
+        cards = (replace(card, api_url=url) for card, url in zip(plain.nodes, self.urls, strict=True))
         return replace(plain, nodes=tuple(cards))
 
 

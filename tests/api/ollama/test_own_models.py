@@ -218,7 +218,7 @@ async def test_values_out_of_range_count_as_in_ollama(server: Server):
     body = {"model": MODEL, "messages": HELLO, "options": options, "keep_alive": ".5m", "stream": False}
     reply = await server.http("POST", "/api/chat", json=body)
     own = server.backend.requests[-1].sampling
-    assert (own.repetition_penalty, own.frequency_penalty * own.penalty_factor, own.penalty_last_n) == (1, 3, 64)
+    assert (own.repetition_penalty, own.frequency_penalty, own.penalty_last_n) == (1, 3, 64)
     assert (own.top_p, own.top_k, own.temperature) == (1, 2, 0)
     assert "'top_p' is 90, which counts as 1" in reply.headers["x-meshinfer-warning"]
 

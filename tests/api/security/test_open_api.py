@@ -185,11 +185,11 @@ async def test_a_page_of_another_laptop_reads_responses_to_its_token(tmp_path: P
     assert ["x-request-id" in each.headers.get("access-control-expose-headers", "") for each in found] == [1, 1, 1, 0]
 
 
-async def test_failover_lists_only_open_laptops_that_accept_tokens(tmp_path: Path) -> None:
+async def test_failover_lists_only_open_laptops(tmp_path: Path) -> None:
     node = await member(tmp_path)
-    changes: dict[str, Any] = {"open": {}, "closed": {"api_url": ""}, "old": {"protocol_level": 0}}
+    changes: dict[str, Any] = {"open": {}, "closed": {"api_url": ""}}
     for name, change in (changes | {"leaving": {"leaving": True}, node.backend.node_id: {}}).items():
-        card = {"name": name, "api_url": f"http://{name}:1", "protocol_level": 1, "leaving": False}
+        card = {"name": name, "api_url": f"http://{name}:1", "leaving": False}
         node.backend.set_card(NodeId(name), **card | change)
     answer = (await node.ask("POST /page/failover", bearer(KEY))).json()
     assert answer["others"] == [{"node_id": "open", "name": "open", "url": "http://open:1"}]

@@ -25,7 +25,7 @@ class WithEmbedder(FakeBackend):
 
     async def previews(self, model_id: ModelId, workload: Workload, constraints: Constraints, **_: Any) -> Preview:
         card = await self.model_card(model_id)
-        mesh = Topology.of((replace(node, runs_embedders=True) for node in self.topology().nodes), ())
+        mesh = Topology.of((node for node in self.topology().nodes), ())
         return plan(as_if_everywhere(mesh, card), card, workload, constraints)
 
 

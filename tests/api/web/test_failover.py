@@ -51,7 +51,7 @@ class Laptop:
         listener = listen(settings)
         self._port = listener.getsockname()[1]
         self._scope, self._ended = self._node.run(lambda: (trio.CancelScope(), trio.Event()))
-        self._node.run(lambda: self._node.backend.set_card(self._node_id, api_url=self.url, protocol_level=1))
+        self._node.run(lambda: self._node.backend.set_card(self._node_id, api_url=self.url))
         self._app: ASGIApp = self._node.run(make_app, _SeenFrom(self._node.backend, self._node_id), settings)
         self.wake()
 

@@ -133,16 +133,6 @@ def test_placement_with_too_little_context_is_refused(tmp_path: Path, agent: Scr
     assert "--context 5128" in result.stderr
 
 
-def test_agent_of_another_version_is_detected_before_placing(agent: ScriptedAgent):
-    agent.says("/node_id", "12D3KooWAAAAAAAAanna")
-
-    result = run("tiny", "--api", agent.url)
-
-    assert result.exit_code == 1
-    assert "another version" in result.stderr
-    assert [path for path, _ in agent.asked] == ["/node_id", "/bench/completions"]
-
-
 def test_missing_model_is_reported_without_an_agent(tmp_path: Path):
     result = run("tiny", "--home", str(tmp_path))
 

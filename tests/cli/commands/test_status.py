@@ -23,7 +23,7 @@ def shown(renderable: RenderableType) -> str:
 
 def node(name: str, **links: float):
     return {
-        "name": name, "memory_bytes": 2**30, "memory_free_bytes": 2**29, "accelerator": "cpu", "load": 0.5,
+        "name": name, "memory_bytes": 2**30, "memory_free_bytes": 2**29, "accelerator": "cpu", "load": 0.5, "version": "1",
         "links": {target: {"latency_us": latency, "loss": 0.0} for target, latency in links.items()},
     }  # fmt: skip
 
@@ -97,8 +97,8 @@ def test_versions_are_shown_and_differences_are_named():
     anna, ben = ({**node(name), "version": "0.1.0+1a2b"} for name in ("anna", "ben"))
 
     assert "meshinfer 0.1.0+1a2b" in shown(mesh({"nodes": {"idA": anna, "idB": ben}}, [], verbose=True))
-    text = shown(mesh({"nodes": {"idA": anna, "idB": {**ben, "version": "0.1.0+3c4d"}, "idC": node("old")}}, []))
-    assert "0.1.0+1a2b on anna; 0.1.0+3c4d on ben; unknown on old" in text
+    text = shown(mesh({"nodes": {"idA": anna, "idB": {**ben, "version": "0.1.0+3c4d"}}}, []))
+    assert "0.1.0+1a2b on anna; 0.1.0+3c4d on ben" in text
 
 
 def test_bars_show_the_layers_of_each_node():

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput
 from meshinfer.caches.limits import CacheLimits
-from meshinfer.cli import app
+from meshinfer.cli.app import app
 from meshinfer.cli.commands import up
 from meshinfer.cli.configuration.settings import with_values
 from meshinfer.config import Settings

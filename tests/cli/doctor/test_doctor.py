@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import constants
 from typer.testing import CliRunner
 
-from meshinfer.cli import app
+from meshinfer.cli.app import app
 from meshinfer.cli.doctor import machine, network
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.system.network.local_network import BLOCKED, FirewallReport, Obstacle

@@ -36,7 +36,7 @@ def node(name: str, **changes: Any) -> dict[str, Any]:
 
 
 def state(**sections: dict[str, Any]) -> dict[str, Any]:
-    usual = {name: {} for name in ("links", "members", "instances", "warnings")}
+    usual = {name: {} for name in ("links", "members", "instances", "warnings", "other_releases")}
     changed = {**usual, "nodes": {"a": node("anna")}, "models": {"m": {}}, **sections}
     return {"node_id": "a", "time": NOW, "changed": changed}
 
@@ -65,17 +65,17 @@ def test_each_problem_of_the_mesh_has_its_remedy():
     link = {"source": "a", "target": "b", "blocked": True, "latency_us": 100.0}
     lost = {"name": "carol", "state": "dead", "cause": "no answer for 5 s", "since": NOW - 120}
     event = state(
-        nodes={"a": node("anna"), "b": node("ben", version="2")},
+        nodes={"a": node("anna"), "b": node("ben")},
         links={"a b": link},
-        members={"c": lost},
+        members={"c": lost, "d": {**lost, "name": "dora"}},
+        other_releases={"d": {"summary": "dora runs a newer meshinfer", "remedy": "update this laptop"}},
         warnings={"x": {"text": "another mesh is nearby", "last": NOW - 60}},
     )
     found = told(event)
 
     assert found["firewall"] == ("anna reaches ben, but not its runners", ALLOW_RUNNERS)
     assert found["node"][0] == "carol is lost, since 2 min: no answer for 5 s"
-    assert "2 on ben" in found["versions"][0]
-    assert "Update all nodes" in found["versions"][1]
+    assert found["versions"] == ("dora runs a newer meshinfer", "update this laptop")
     assert found["warning"][0] == "60 s ago: another mesh is nearby"
 
 
@@ -143,8 +143,10 @@ def test_a_warning_is_recognised_by_its_topic() -> None:
 
 def test_a_refused_lan_is_reported_only_while_it_lasts() -> None:
     text = advice("linux", (), "192.168.1.0/24", is_service=False)
-    logged = {text: {"text": text, "last": NOW - 30}}
-    during = findings(state(nodes={"a": node("anna", warning=text)}, warnings=logged), "1")
+    logged = {text: {"text": text, "last": NOW - 30, "topic": WarningTopic.LAN_ACCESS}}
+    during = findings(
+        state(nodes={"a": node("anna", warning=text, warning_topic=WarningTopic.LAN_ACCESS)}, warnings=logged), "1"
+    )
     assert [(one.about, one.state, "ufw allow out" in one.do) for one in during if REFUSED in one.text] == [
         ("network", "bad", True)
     ]

@@ -15,8 +15,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 from typer.testing import CliRunner
 
-from meshinfer.cli import app
 from meshinfer.cli.agents import background
+from meshinfer.cli.app import app
 from meshinfer.cli.commands import service
 from meshinfer.mesh import lan_access, responder
 from meshinfer.mesh.key_copies import MAX_WARNING

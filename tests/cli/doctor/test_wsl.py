@@ -11,7 +11,7 @@ import ifaddr
 import pytest
 from typer.testing import CliRunner
 
-from meshinfer.cli import app
+from meshinfer.cli.app import app
 from meshinfer.cli.commands import up
 from meshinfer.cli.doctor import command
 from meshinfer.system.network import wsl

@@ -155,7 +155,6 @@ def test_a_model_that_fits_in_no_form_is_refused_before_its_download(machine: Ma
     [
         ("qwen3.6-35b-a3b", replace(without_llama(macbook()), fails_over_to_disk=True), "mlx"),
         ("qwen3.6-35b-a3b", replace(macbook(), fails_over_to_disk=False), "mlx"),
-        ("qwen3.6-35b-a3b", macbook("an earlier release"), "gguf"),
         ("qwen3.6-35b-a3b", replace(windows_laptop(), fails_over_to_disk=True), "gguf"),
         ("inkling-2-mini", replace(macbook(), fails_over_to_disk=True, extras=("llama", "vlm")), "gguf"),
     ],

@@ -20,7 +20,7 @@ from meshinfer.cli.agents.background import end_agent, environment_of, is_busy
 from meshinfer.system.agent_process import agent
 from meshinfer.transport.home_lock import agent_runs, api_of, last_port, pid_of
 from tests.e2e.mesh import HTTP, MODEL, PLACE_SECONDS, get, wait_until
-from tests.releases.test_mixed_mesh import BUNDLED, LAST_RELEASE, ROOT, archive_of_release
+from tests.releases.code import BUNDLED, LAST_RELEASE, ROOT, archive_of_release
 from tests.tools.small_model import link_store
 
 KEY = {"Authorization": "Bearer s3cret"}

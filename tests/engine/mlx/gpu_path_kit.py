@@ -85,7 +85,6 @@ class Instance:
         concurrency: int = 4,
         micro_batches: int = 1,
         grammars: Any = None,
-        rolls_back: bool = False,
     ) -> None:
         self._name, self._dtype, self._grammars = name, dtype, grammars
         self.gpu = list(gpu)
@@ -105,7 +104,7 @@ class Instance:
             seats,
             activations=activations,
         )
-        in_flight = StepsInFlight(micro_batches, len(gpu), rolls_back=rolls_back)
+        in_flight = StepsInFlight(micro_batches, len(gpu))
         self._load = LoadSeat("", INSTANCE, 1, placement, 0, "127.0.0.1", CHUNK, 0, in_flight=in_flight)
         self.steppers = [self._stepper(seat) for seat in range(len(gpu))]
         self.origin = Origin([])

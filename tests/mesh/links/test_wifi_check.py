@@ -172,10 +172,9 @@ async def test_a_periodically_late_event_loop_is_not_blamed_on_the_link(autojump
     assert faults(report) == (False, False, False)
 
 
-async def test_cables_and_earlier_releases_are_left_out_at_once(autojump_clock: MockClock) -> None:
+async def test_cables_are_left_out_at_once(autojump_clock: MockClock) -> None:
     began = trio.current_time()
     assert await check(GOOD, wired=(ANNA, BEN)) == []
-    assert await check(GOOD, prepare=lambda air, _: air.handlers.pop(BEN)) == []
     assert trio.current_time() - began < 0.1
 
 

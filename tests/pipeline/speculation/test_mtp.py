@@ -147,7 +147,7 @@ def test_measurements_do_not_use_the_head(models: Models):
 @pytest.mark.parametrize("cuts", [(), (3,)], ids=["tensor", "hybrid"])
 def test_the_first_rank_of_a_tensor_group_drafts(tmp_path: Path, cuts: tuple[int, ...]):
     model = Model(SUBJECTS["mlx"], write_checkpoint(tmp_path, "qwen3_5", predicts=True, vocab_size=VOCABULARY + 1), 5)
-    in_flight = StepsInFlight(1, 1, rolls_back=True)
+    in_flight = StepsInFlight(1, 1)
     group = PipelineUnderTest(model.directory, cuts, layers=5, ranks=2, in_flight=in_flight, mtp=True)
     try:
         origin = group.origin()

@@ -68,7 +68,7 @@ def draft_partly_right(
 
 
 def announced(pipeline: FragilePipeline, micro_batches: int = 3) -> FragilePipeline:
-    pipeline.load = replace(pipeline.load, in_flight=StepsInFlight(micro_batches, 3, rolls_back=True))
+    pipeline.load = replace(pipeline.load, in_flight=StepsInFlight(micro_batches, 3))
     return pipeline
 
 
@@ -147,7 +147,7 @@ def test_a_cancelled_session_leaves_no_draft_tokens_in_the_prefix_cache(name: st
     answer = plain(name, *RECORDS)[0]
     wrong = next(token for token in range(VOCABULARY) if token not in answer)
     monkeypatch.setattr(PromptLookup, "guess", lambda _: [wrong] * 3)
-    instance = Instance(name, [False, False], rolls_back=True)
+    instance = Instance(name, [False, False])
     instance.open(LONG)
     instance.work(lambda: len(instance.tokens(LONG)) == 3)
     scheduler: Any = instance._loops[0].scheduler
@@ -258,7 +258,7 @@ def test_a_slow_rollback_pauses_the_draft_model():
 def test_two_tensor_groups_of_runners_give_the_same_tokens(tmp_path: Path):
     write_weights(model := tmp_path / "large", "qwen3_5", vocab_size=96)
     write_weights(draft := tmp_path / "small", "qwen3_5", vocab_size=96, num_hidden_layers=4)
-    in_flight = StepsInFlight(2, 2, rolls_back=True)
+    in_flight = StepsInFlight(2, 2)
     pipeline = PipelineUnderTest(model, (2,), layers=5, ranks=2, in_flight=in_flight, draft=str(draft))
     try:
         origin = pipeline.origin()

@@ -160,7 +160,7 @@ def test_an_mtp_head_drafts_after_an_image(model: Reference, tmp_path: Path, mon
     monkeypatch.setattr(model.encoder, "encode", encode)
     monkeypatch.setattr(gpu_path_kit, "sharp_model", lambda _name: open_model(directory)[0])
     fix_draft_length(monkeypatch, 3)
-    instance, layers = Instance("", [False, False], rolls_back=True), open_head(directory)
+    instance, layers = Instance("", [False, False]), open_head(directory)
     assert layers is not None
     instance.steppers[-1].mtp = MlxMtpHead(layers, instance.steppers[-1].stage, VOCABULARY)
     instance._load = replace(instance._load, placement=replace(instance._load.placement, mtp=True))

@@ -10,12 +10,13 @@ from hypothesis import strategies as st
 
 from meshinfer.base.units import GIB, MIB
 from meshinfer.pipeline.scheduling.chunk_size import ChunkSize
-from meshinfer.planning.capacity.memory import activation_bytes, seat_memory
+from meshinfer.planning.capacity.memory import activation_bytes
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.costs.chunk_rule import mean_chunk_tokens
 from meshinfer.planning.model_card import TensorBytes, VisionCard
-from meshinfer.planning.plan import Plan, Refusal
-from meshinfer.planning.planner import plan, predict_placement, validate_placement
+from meshinfer.planning.plan import Plan
+from meshinfer.planning.planner import plan
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.arithmetic import Arithmetic
@@ -24,12 +25,8 @@ from meshinfer.topology.graph import Topology
 from tests.tools.households import HOUSEHOLDS
 
 DENSE, EXPERTS = HOUSEHOLDS["Qwen3.6-27B"][1], HOUSEHOLDS["Qwen3.6-35B-A3B"][1]
-MACS = [node_card(name, 9 * GIB, platform="Darwin", kv_formats=True, runner_overhead_bytes=192 * MIB) for name in "abc"]
+MACS = [node_card(name, 9 * GIB, platform="Darwin", runner_overhead_bytes=192 * MIB) for name in "abc"]
 """Of 16 GB, with other programs open."""
-
-
-def earlier(node: NodeCard) -> NodeCard:
-    return replace(node, shrinks_chunks=False)
 
 
 def plans(nodes: list[NodeCard], tokens: int) -> tuple[Plan, ...]:
@@ -40,21 +37,6 @@ def test_three_small_macs_hold_the_context_of_a_coding_agent() -> None:
     tokens = longest_context(DENSE, MACS, 512, "q8")
     assert tokens >= 131_072
     assert plans(MACS, tokens)
-
-
-def test_a_first_stage_of_an_earlier_release_needs_the_whole_reserve_on_all_stages() -> None:
-    mixed = [earlier(MACS[0]), *MACS[1:]]
-    tokens = longest_context(DENSE, mixed, 512, "q8")
-    assert tokens < 65_536
-    assert not plans(mixed, tokens)[0].placement.shrinks_chunks
-
-    placement = plans(MACS, 131_072)[0].placement
-    for index, expected in ((0, Refusal), (1, Plan)):
-        large = earlier(node_card(placement.seats[index].node_id, 64 * GIB, kv_formats=True))
-        nodes = [large if each.node_id == large.node_id else each for each in MACS]
-        assert isinstance(validate_placement(placement, Topology.of(nodes, ()), DENSE), expected)
-        as_received = replace(placement, shrinks_chunks=False)
-        assert seat_memory(DENSE, placement, index, large, 512) == seat_memory(DENSE, as_received, index, large, 512)
 
 
 def test_predictions_price_the_smaller_chunks() -> None:

@@ -20,7 +20,7 @@ from tests.tools.machine_cards import gaming_pc, gguf_model
 
 EXPERTS, DENSE = gguf_model(48, 2048, 768, experts=128, used=8), gguf_model(40, 5120, 20_480)
 SMALL = gguf_model(8, 2048, 768, experts=128, used=8)
-MESH = Topology.of([replace(gaming_pc(), protocol_level=2)], ())
+MESH = Topology.of([gaming_pc()], ())
 
 
 def placed(card: ModelCard) -> Placement:

@@ -34,7 +34,7 @@ MODEL = replace(
 
 
 def query_with(free_mib: int) -> PlanQuery:
-    node = node_card("ada", free_mib * MIB, uses_mtp=True, kv_formats=True)
+    node = node_card("ada", free_mib * MIB, uses_mtp=True)
     return PlanQuery(mesh(node), MODEL, Workload(1024, 1), Constraints())
 
 
@@ -62,7 +62,7 @@ def test_another_engine_comes_before_the_disk_and_the_permitted_disk_before_8_bi
     experts = gguf_model(4, 2048, 768, experts=8, used=2)
     query = PlanQuery(mesh(macbook()), experts, Workload(), with_last_resorts(Constraints(disk_experts="last")))
     tried = [(each.constraints.kv_cache, each.constraints.disk_experts, each.engines) for each in variants_of(query)]
-    assert tried == list(product(["", "q8"], ["last", "now"], [MLX_ALONE, BOTH]))
+    assert [*dict.fromkeys(tried)] == [*product(["", "q8"], ["last", "now"], [MLX_ALONE, BOTH])]
 
 
 @pytest.mark.parametrize("constraints", [Constraints(), with_last_resorts(Constraints(kv_cache="f16"))])

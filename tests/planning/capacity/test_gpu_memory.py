@@ -38,7 +38,7 @@ from meshinfer.system.hardware.memory import peak_resident_bytes, resident_bytes
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu
 from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import PROTOCOL_LEVEL, HeldModel, NodeCard
+from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import Device
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.codec import decode, encode
@@ -223,10 +223,8 @@ def macs_for(card: ModelCard, count: int, offered_bytes: int) -> list[NodeCard]:
     common: dict[str, Any] = {
         "platform": "Darwin",
         "runner_overhead_bytes": 192 * MIB,
-        "kv_formats": True,
         "models": (HeldModel(card.model_id, card.digest, 0),),
         "extras": ("vlm",),
-        "protocol_level": PROTOCOL_LEVEL,
     }
     nodes = [node_card(f"mac{number}", offered_bytes, **common) for number in range(count)]
     metal = Device("MTL0", "Apple M3", "Metal", offered_bytes * 10 // 9, shares_ram=True)

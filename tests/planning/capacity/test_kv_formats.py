@@ -7,7 +7,6 @@ import pytest
 from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, RangeNeeds
 from meshinfer.planning.model_card import with_kv_format
-from meshinfer.planning.plan import memory_to_json
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import model_card, node_card
@@ -21,7 +20,7 @@ ELEMENTS = 8 * 1024 * 8192
 
 
 def cpu(name="cpu", free_bytes=GIB, **changed):
-    usual = {"computes_float32": True, "keeps_weights": True, "kv_formats": True}
+    usual = {"computes_float32": True, "keeps_weights": True}
     return replace(node_card(name, free_bytes), **usual | changed)
 
 
@@ -40,16 +39,6 @@ def memory(kv_cache, node, card=MODEL):
 def test_bytes_per_element(kv_cache, on_cpu, on_gpu):
     assert memory(kv_cache, cpu()).cache_bytes == on_cpu * ELEMENTS
     assert memory(kv_cache, cpu(computes_float32=False)).cache_bytes == on_gpu * ELEMENTS
-
-
-def test_a_node_of_an_earlier_release_is_counted_with_float32():
-    best = preview("q8", cpu("new", 200 * MIB), cpu("old", 250 * MIB, kv_formats=False)).plans[0]
-    by_format = {"new": ("q8", 17 / 16), "old": ("f32", 4)}
-    assert len(best.memory) == 2
-    for seat, shown in zip(best.placement.seats, memory_to_json(best.memory), strict=True):
-        name, size = by_format[seat.node_id]
-        assert (shown["kv_cache"], shown["kv_bytes"]) == (name, size * ELEMENTS * seat.layers / 8)
-    assert best.placement.placement_id == replace(best.placement, kv_cache="").placement_id
 
 
 def test_recurrent_states_and_a_model_s_own_caches_keep_their_size():

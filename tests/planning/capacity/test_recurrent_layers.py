@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from meshinfer.base.units import MIB
@@ -15,6 +14,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.machine.speed_book import SpeedBook, wanted_kinds
 from meshinfer.serving.machine.speed_probe import context_held
 from meshinfer.testing.cards import model_card, node_card
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.speed_probe import MeasuredKind, SpeedReport
@@ -25,8 +25,9 @@ PLAIN = model_card((20 * MIB,) * 4, weight_kind=KIND)
 FULL = replace(PLAIN.layers[0], kv_elements_per_token=1024, attention_flops_per_pair=8192)
 RECURRENT = replace(FULL, kv_elements_per_token=0, attention_flops_per_pair=0, state_elements=2**18, recurrence="delta")
 HYBRID = replace(PLAIN, layers=(RECURRENT, RECURRENT, RECURRENT, FULL))
-EARLIER = NodeSpeed(1e10, 1e11, 1e-3, layer_overhead_seconds=2e-5, graph_seconds=2e-4)
-UNMEASURED = replace(EARLIER, attention_flops_per_second=5e10)
+UNMEASURED = NodeSpeed(
+    1e10, 1e11, 1e-3, layer_overhead_seconds=2e-5, graph_seconds=2e-4, attention_flops_per_second=5e10
+)
 FUSED = replace(UNMEASURED, recurrences=(RecurrenceSpeed("delta", 3e-5, 1e-9, 0.0, 2e-10),))
 UNFUSED = replace(UNMEASURED, recurrences=(RecurrenceSpeed("delta", 3e-4, 1e-8, 1e-4, 8e-9),))
 
@@ -72,29 +73,24 @@ def test_layers_that_share_a_cache_read_it_but_neither_hold_it_nor_run_for_a_pro
     assert context_held(work.layers, int(2 * 1000 * work.layers[0].cache_bytes_per_token)) == pytest.approx(1000, abs=1)
 
 
-@pytest.mark.parametrize("slow", [UNFUSED, EARLIER])
-def test_a_hybrid_goes_to_the_node_with_fused_kernels_though_another_has_faster_matrices(slow):
-    nodes = mesh(node("fused", FUSED.slower(1.3)), node("other", slow), rtt_seconds=0.05)
+def test_a_hybrid_goes_to_the_node_with_fused_kernels_though_another_has_faster_matrices():
+    nodes = mesh(node("fused", FUSED.slower(1.3)), node("other", UNFUSED), rtt_seconds=0.05)
     chosen = [plan(nodes, card, Workload(), Constraints()).plans[0].placement.node_ids for card in (PLAIN, HYBRID)]
     assert chosen == [("other",), ("fused",)]
 
 
 def test_a_missing_speed_is_estimated_and_marked():
-    earlier, unmeasured, measured = (node_rates(node("a", each), HYBRID) for each in (EARLIER, UNMEASURED, FUSED))
+    unmeasured, measured = (node_rates(node("a", each), HYBRID) for each in (UNMEASURED, FUSED))
     assert (measured.layers.recurrences, measured.assumed) == (FUSED.recurrences, "")
-    assert earlier.assumed == unmeasured.assumed == "speed of recurrent layers not measured"
-    slow, fast = (each.layers.recurrences[0].token_element_seconds for each in (earlier, unmeasured))
-    assert slow > 5 * fast > 0
-    assert node_rates(node("a", EARLIER), PLAIN).assumed == ""
+    assert unmeasured.assumed == "speed of recurrent layers not measured"
+    assert unmeasured.layers.recurrences[0].token_element_seconds > 0
+    assert node_rates(node("a", UNMEASURED), PLAIN).assumed == ""
     assert node_rates(node("a", FUSED, "q8g64"), HYBRID).layers.recurrences == FUSED.recurrences
 
 
-def test_cards_and_speeds_of_earlier_releases_are_understood():
+def test_a_stored_card_without_the_kind_of_recurrence_is_understood():
     guessed = [layer_work(replace(RECURRENT, recurrence="", state_elements=size), False, 2) for size in (4096, 2**18)]
     assert [each.recurrence for each in guessed] == ["conv", "delta"]
-    fields = msgspec.to_builtins(FUSED)
-    del fields["recurrences"], fields["attention_flops_per_second"]
-    assert msgspec.convert(fields, NodeSpeed) == EARLIER
 
 
 def test_a_recurrence_is_measured_only_once_the_mesh_has_a_model_with_it():
@@ -103,8 +99,8 @@ def test_a_recurrence_is_measured_only_once_the_mesh_has_a_model_with_it():
     def probe(speed, spread, wanted):
         book.measured(SpeedReport((MeasuredKind(KIND, speed, spread, 9),), None, 1.0), 0.0, wanted)
 
-    plain, hybrid = (wanted_kinds([card], (), arithmetic=False) for card in (PLAIN, HYBRID))
-    joined = wanted_kinds([PLAIN], [node("other", FUSED)], arithmetic=False)
+    plain, hybrid = (wanted_kinds([card], (), arithmetic=Arithmetic.AS_STORED) for card in (PLAIN, HYBRID))
+    joined = wanted_kinds([PLAIN], [node("other", FUSED)], arithmetic=Arithmetic.AS_STORED)
     assert [each[KIND].recurrences for each in (plain, hybrid, joined)] == [(), ("delta",), ("delta",)]
     probe(UNMEASURED, 0.01, plain)
     assert (book.due(plain, 1.0), book.due(hybrid, 1.0)) == ({}, hybrid)

@@ -76,7 +76,7 @@ def test_models_that_cannot_drop_guesses_have_no_draft():
     assert (draft_of(LARGE), draft_of(with_draft(LARGE, SMALL))) == ("", "phantom/small")
 
 
-def test_earlier_releases_read_the_same_placement():
+def test_a_draft_model_changes_no_placement_id():
     placement = plan(mesh(200), with_draft(LARGE, SMALL), WORKLOAD, Constraints()).plans[0].placement
     plain = replace(placement, draft="")
     assert placement.placement_id == plain.placement_id

@@ -79,11 +79,11 @@ GGUF = as_gguf(PLAIN)
 GGUF_WITH_HEAD = replace(GGUF, engines=(GGUF.engines[0], replace(GGUF.engines[1], mtp=HEAD)))
 
 
-def gguf_mesh(*engines: str, earlier: int | None = None, free_mib: int = 2000) -> Topology:
-    """A node for each of `engines`. That with the index `earlier` runs heads only on MLX."""
+def gguf_mesh(*engines: str, switched_off: int | None = None, free_mib: int = 2000) -> Topology:
+    """A node for each of `engines`. That with the index `switched_off` has `mtp` off."""
     nodes = mesh(*[free_mib] * len(engines))
     cards = [
-        replace(with_llama(node), engines=(engine,), uses_gguf_mtp=index != earlier)
+        replace(with_llama(node), engines=(engine,), uses_mtp=index != switched_off)
         for index, (node, engine) in enumerate(zip(nodes.nodes, engines, strict=True))
     ]
     return Topology.of(cards, nodes.links)
@@ -100,7 +100,7 @@ def halves(nodes: Topology) -> Plan:
 
 
 @pytest.mark.parametrize(
-    ("engines", "earlier", "has_head"),
+    ("engines", "switched_off", "has_head"),
     [
         (("llama", "llama"), None, True),
         (("mlx", "llama"), None, True),
@@ -111,21 +111,13 @@ def halves(nodes: Topology) -> Plan:
     ],
 )
 def test_the_head_of_a_gguf_file_needs_a_last_stage_of_llama_cpp(
-    engines: tuple[str, str], earlier: int | None, has_head: bool
+    engines: tuple[str, str], switched_off: int | None, has_head: bool
 ):
-    assert halves(gguf_mesh(*engines, earlier=earlier)).placement.mtp == has_head
-
-
-@pytest.mark.parametrize("is_newer", [True, False])
-def test_a_newer_head_is_placed_only_on_nodes_that_know_it(is_newer: bool):
-    gguf = replace(GGUF, engines=(GGUF.engines[0], replace(GGUF.engines[1], extended_mtp=HEAD)))
-    for card, nodes in ((gguf, gguf_mesh("llama")), (replace(PLAIN, extended_mtp=HEAD), mesh(2000))):
-        node = replace(nodes.nodes[0], uses_extended_mtp=is_newer)
-        assert best(Topology.of([node], nodes.links), card).placement.mtp == is_newer
+    assert halves(gguf_mesh(*engines, switched_off=switched_off)).placement.mtp == has_head
 
 
 def test_a_last_stage_of_llama_cpp_is_counted_with_the_head_and_the_embedding():
-    with_head, without = (halves(gguf_mesh("llama", "llama", earlier=each)).memory for each in (None, 0))
+    with_head, without = (halves(gguf_mesh("llama", "llama", switched_off=each)).memory for each in (None, 0))
     assert with_head[0] == without[0]
     assert with_head[1].weight_bytes - without[1].weight_bytes == 24 * MIB
     assert with_head[1].cache_bytes > without[1].cache_bytes
@@ -160,5 +152,5 @@ def test_a_separate_head_needs_its_model():
 def test_mlx_takes_a_gguf_file_with_a_head_only_if_it_is_clearly_faster(factor: float, engine: str):
     card = gguf_model(32, 4096, 14_336)
     card = replace(card, engines=(card.engines[0], replace(card.engines[1], mtp=HEAD)))
-    placement = preview(card, replace(with_metal(factor), uses_mtp=True, uses_gguf_mtp=True)).plans[0].placement
+    placement = preview(card, replace(with_metal(factor), uses_mtp=True)).plans[0].placement
     assert (placement.engines, placement.mtp) == ((engine,), engine == "llama")

@@ -25,7 +25,7 @@ IMAGES = replace(TEXT, images=True)
 
 
 def node(number: int, free_mib: int, **changes: object) -> NodeCard:
-    return replace(node_card(f"node{number}", free_mib * MIB, reads_images=True, extras=("vlm",)), **changes)
+    return replace(node_card(f"node{number}", free_mib * MIB, extras=("vlm",)), **changes)
 
 
 def linked(*cards: NodeCard) -> Topology:
@@ -74,7 +74,7 @@ def test_every_stage_has_memory_for_a_bidirectional_run_in_one_step():
 def test_a_first_stage_of_llama_cpp_is_counted_with_the_encoder():
     text_only = replace(PLAIN, engines=(EngineCard("llama", PLAIN.cut_points),))
     card = replace(text_only, vision=replace(ENCODER, engine="llama", extra=""))
-    nodes = linked(node(0, 1000, engines=("mlx", "llama"), reads_gguf=True))
+    nodes = linked(node(0, 1000, engines=("mlx", "llama")))
     seeing = best(nodes, card=card)
     assert seeing.placement.vision
     assert seeing.memory[0].need_bytes - best(nodes, card=text_only).memory[0].need_bytes == 40 * MIB
@@ -119,7 +119,7 @@ def test_only_the_first_node_needs_the_extra(able: int, objective: str):
 
 @pytest.mark.parametrize(
     ("changes", "remedy"),
-    [({"extras": ()}, "meshinfer extras install vlm"), ({"reads_images": False}, "later release")],
+    [({"extras": ()}, "meshinfer extras install vlm")],
 )
 def test_without_an_able_node_text_is_served_and_the_remedy_is_named(changes: dict[str, object], remedy: str):
     nodes = linked(node(0, 300, **changes))
@@ -130,21 +130,6 @@ def test_without_an_able_node_text_is_served_and_the_remedy_is_named(changes: di
 
 def test_an_extra_is_offered_only_if_images_need_nothing_else():
     assert refused(linked(node(0, 300, extras=()))).missing_extra == "vlm"
-    assert not refused(linked(node(0, 300, extras=(), reads_images=False))).missing_extra
-
-
-def test_an_earlier_release_gets_no_layers_of_smolvlm():
-    card, old = replace(MODEL, model_type="idefics3"), node(0, 300, reads_images=False)
-    assert best(linked(old, node(1, 130), node(2, 130)), card=card).placement.node_ids == ("node1", "node2")
-    assert "Update meshinfer" in plan(linked(old), card, TEXT, Constraints()).refusals[0].explanation
-
-
-def test_an_earlier_release_with_the_extra_gets_no_layers_of_mistral_5():
-    card, old = replace(MODEL, model_type="mistral5", extra="vlm"), node(0, 300, protocol_level=1)
-    new = (node(at, 130, protocol_level=2) for at in (1, 2))
-    assert best(linked(old, *new), card=card).placement.node_ids == ("node1", "node2")
-    assert "Update meshinfer" in plan(linked(old), card, TEXT, Constraints()).refusals[0].explanation
-    assert best(linked(old), card=replace(card, model_type="qwen4"))
 
 
 def test_images_for_a_text_model_are_refused():

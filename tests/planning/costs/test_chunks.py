@@ -29,16 +29,16 @@ def planned(node: NodeCard, workload: Workload = LONG) -> Plan:
 
 
 def test_experts_in_ram_get_large_chunks_and_their_memory() -> None:
-    large, usual = planned(PC), planned(replace(PC, prefill_chunk_tokens=0))
+    large, usual = planned(PC), planned(replace(PC, prefill_chunk_tokens=511))
     assert large.placement.seats[0].offload.cpu_expert_layers
-    assert (large.placement.chunk_tokens >= 2048, usual.placement.chunk_tokens) == (True, 0)
+    assert (large.placement.chunk_tokens >= 2048, usual.placement.chunk_tokens) == (True, 511)
     assert large.memory[0].activation_bytes > usual.memory[0].activation_bytes
     assert large.objective_seconds < usual.objective_seconds
     assert planned(PC, Workload()).placement.chunk_tokens == large.placement.chunk_tokens
 
 
 def test_chunks_shrink_before_a_placement_is_refused() -> None:
-    placement = planned(replace(PC, prefill_chunk_tokens=0)).placement
+    placement = planned(replace(PC, prefill_chunk_tokens=511)).placement
     found = validate_placement(replace(placement, chunk_tokens=4096), Topology.of([PC], ()), EXPERTS)
     assert isinstance(found, Plan)
     assert found.placement.chunk_tokens < 4096
@@ -56,18 +56,17 @@ def test_a_prompt_is_not_shared_in_small_chunks_if_large_ones_are_faster() -> No
 
 
 @pytest.mark.parametrize(
-    ("decoder_tokens", "setting", "loaded_tokens", "expected"),
-    [(2048, 512, None, 1024), (2048, 512, 1024, 1024), (2048, 512, 0, 512), (0, 512, None, 512), (2048, 0, None, 512)],
-    ids=["loading", "loaded", "loaded with less", "small decoder", "earlier release"],
+    ("decoder_tokens", "loaded_tokens", "expected"),
+    [(2048, None, 1024), (2048, 1024, 1024), (2048, 0, 512), (0, None, 512)],
+    ids=["loading", "loaded", "loaded with less", "small decoder"],
 )
 def test_shared_chunks_are_as_large_as_pays_and_as_the_runners_allow(
-    decoder_tokens: int, setting: int, loaded_tokens: int | None, expected: int
+    decoder_tokens: int, loaded_tokens: int | None, expected: int
 ) -> None:
     (mac, _), card = HOUSEHOLDS["Qwen3.6-35B-A3B"]
     blank = (node_card(name, prefill_chunk_tokens=512, helps=(), stores_cache=True, addresses=()) for name in "ab")
     own, other = (replace(mac, ram_gib=48).equip(each, has_llama=False) for each in blank)
     whole = plan(Topology.of([own], ()), card, Workload(16_384), Constraints()).plans[0].placement
-    other = replace(other, prefill_chunk_tokens=setting)
     if loaded_tokens is not None:
         seats = whole.seats[0], Seat(other.node_id, 0, 20)
         report = BackupReport(InstanceId("a"), card.model_id, *seats, is_loaded=True, chunk_tokens=loaded_tokens)

@@ -22,9 +22,7 @@ def laptop(name: str, usable_bytes: int) -> NodeCard:
     """llama.cpp multiplies weights twice as fast as MLX there, but its attention is three times slower."""
     (fast,) = speeds(60, 600)
     llama = replace(fast, speed=replace(fast.speed, attention_flops_per_second=100e9))
-    node = node_card(
-        name, usable_bytes, computes_float32=True, keeps_weights=True, kv_formats=True, speeds=speeds(30, 300)
-    )
+    node = node_card(name, usable_bytes, computes_float32=True, keeps_weights=True, speeds=speeds(30, 300))
     return with_llama(node, cpu(usable_bytes, (llama,)))
 
 

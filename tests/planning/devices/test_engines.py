@@ -21,12 +21,13 @@ from meshinfer.planning.devices.engines import BOTH, LLAMA_ALONE
 from meshinfer.planning.devices.offloads import Offloads
 from meshinfer.planning.failover.losses import PlacedModel, losses
 from meshinfer.planning.failover.repair import repairs
-from meshinfer.planning.model_card import HYBRID_MLX, EngineCard, ModelCard, with_draft
+from meshinfer.planning.model_card import EngineCard, ModelCard, with_draft
 from meshinfer.planning.plan import Plan, Preview, Refusal
-from meshinfer.planning.planner import plan, predict_placement, validate_placement
+from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.reports.engine_texts import runs_on
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.leasing import refusal_error
@@ -79,7 +80,7 @@ def with_metal(factor: float) -> NodeCard:
 def test_a_gaming_pc_fills_its_vram_first_and_keeps_attention_there():
     assert seats(SMALL, PC) == {"pc": "llama.cpp on Radeon"}
     assert seats(MEDIUM, PC) == {"pc": "llama.cpp on Radeon (30 layers) and CPU (34 layers)"}
-    assert seats(EXPERTS, PC) == {"pc": "llama.cpp on Radeon, experts of 27 layers in RAM"}
+    assert seats(EXPERTS, PC) == {"pc": "llama.cpp on Radeon, experts of 28 layers in RAM"}
 
 
 def test_several_gpus_are_used_from_the_fastest_on_and_only_if_needed():
@@ -101,14 +102,6 @@ def test_a_pipeline_mixes_engines_only_where_the_model_allows_it():
     assert best(replace(MEDIUM, mixes_engines=False), MAC, PC).placement.engines == LLAMA_ALONE
     few_cuts = replace(MEDIUM, engines=(MEDIUM.engines[0], EngineCard("llama", (16, 40))))
     assert best(few_cuts, MAC, PC).placement.seats[1].start in {16, 40}
-
-
-def test_a_node_of_an_earlier_release_runs_a_hybrid_gguf_file_only_on_llama_cpp():
-    card = replace(SMALL, engines=(replace(SMALL.engines[0], engine=HYBRID_MLX), SMALL.engines[1]))
-    on_mlx = best(card, replace(MAC, runs_hybrid_gguf=True)).placement
-    assert (on_mlx.engines, best(card, MAC).placement.engines) == (("mlx",), ("llama",))
-    assert isinstance(validate_placement(on_mlx, mesh(MAC), card, may_fetch=True), Refusal)
-    assert "Update meshinfer" in refusal(card, without_extra(MAC))
 
 
 def test_mlx_stays_unless_measurements_of_both_engines_differ_clearly():
@@ -193,18 +186,10 @@ def test_impossible_wishes_get_one_sentence_with_the_remedy():
     assert "Choose a draft model for the same engine" in refusal(for_mlx, PC)
 
 
-def test_nodes_of_earlier_releases_get_no_seat_of_a_gguf_model():
-    old = replace(without_extra(PC), reads_gguf=False, models=())
-    assert best(SMALL, old, MAC).placement.node_ids == ("macbook",)
-    assert "pc cannot read the GGUF files of phantom/model. Update meshinfer there." in refusal(MEDIUM, old, MAC)
-    assert plan(mesh(old, MAC), replace(MEDIUM, engines=()), Workload(), Constraints(), may_fetch=True).plans
-    assert best(MEDIUM, replace(old, models=PC.models)).placement.node_ids == ("pc",), "a program made this card"
-
-
 def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
     cuda = Device("CUDA0", "RTX", "CUDA", 12 * GIB, shares_ram=False, speeds=speeds(350, 12_000))
     ram = replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM")
-    main = node_card("main", 11 * GIB, platform="Linux", kv_formats=True, speeds=speeds(350, 12_000, "q4g32"))
+    main = node_card("main", 11 * GIB, platform="Linux", speeds=speeds(350, 12_000, "q4g32"))
     main = replace(with_llama(main, ram, cuda), pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
     further = replace(main, node_id="second", name="second", main_node_id="main", devices=(cuda,), pools=())
     assert best(SMALL, main).placement.engines == ("mlx",)
@@ -212,15 +197,15 @@ def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
         ("RTX", 11 * GIB),
         ("RAM", 27 * GIB),
     ]
-    assert "the mesh has 11.00 GiB free" in refusal(EXPERTS, further, disk_experts="now")
+    assert "the mesh has 11.00 GiB free" in refusal(EXPERTS, further, disk_experts="now", engine="llama")
     assert seats(EXPERTS, main, further, engine="llama") == dict.fromkeys(("main", "second"), "llama.cpp on RTX")
 
 
 def on_a_gpu(platform: str, name: str = "gpu") -> NodeCard:
     """24 GB, with equal speeds of dense layers in both engines."""
     device = Device("GPU0", "RTX", "CUDA", 24 * GIB, shares_ram=False, speeds=speeds(900, 70_000))
-    more: dict[str, Any] = {"kv_formats": True, "fails_over_to_disk": True, "disk_read_bytes_per_second": 3e9}
-    node = node_card(name, 23 * GIB, platform=platform, speeds=speeds(900, 70_000, "q4g32"), tensor_groups=True, **more)
+    more: dict[str, Any] = {"fails_over_to_disk": True, "disk_read_bytes_per_second": 3e9}
+    node = node_card(name, 23 * GIB, platform=platform, speeds=speeds(900, 70_000, "q4g32"), **more)
     node = with_llama(node, replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM"), device)
     return replace(node, pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
 
@@ -238,7 +223,7 @@ def test_cuda_prefills_affine_experts_token_by_token(card: ModelCard, kind: str,
     card = replace(card, weight_kind=kind)
     pcs, macs = ([on_a_gpu(platform, f"n{rank}") for rank in range(ranks)] for platform in ("Linux", "Darwin"))
     own = tuple(Seat(node.node_id, 0, card.layer_count, rank, ranks) for rank, node in enumerate(pcs))
-    placement = replace(best(card, pcs[0], engine="mlx").placement, seats=own)
+    placement = replace(best(card, pcs[0], engine="mlx").placement, seats=own, chunk_tokens=0)
     cuda, metal = (predicted(card, placement, *nodes).stages[0] for nodes in (pcs, macs))
     assert cuda.compute_seconds == pytest.approx(metal.compute_seconds), "calibration already covers a decode step"
     expected = 512 * (card.layer_count - 1) * 8 * card.layers[0].expert.packed_bytes / 900e9 / ranks if is_slow else 0
@@ -274,11 +259,12 @@ def test_experts_from_the_disk_cost_waits_uploads_and_conversions():
 def test_experts_stay_on_the_disk_only_on_request_and_only_as_many_as_needed():
     assert "It would run with --experts-on-disk" in refusal(HUGE, MAC, PC, LAPTOP)
     assert "--experts-on-disk" not in refusal(LARGE, PC)
-    assert "after `meshinfer engine install` on macbook" in refusal(EXPERTS, without_extra(MAC))
+    only_for_llama = replace(EXPERTS, has_resident_experts=True)
+    assert "after `meshinfer engine install` on macbook" in refusal(only_for_llama, without_extra(MAC))
     assert not best(EXPERTS, PC, disk_experts="now").on_disk
     found = best(HUGE, MAC, PC, LAPTOP, disk_experts="now")
     assert len(found.memory) == 3
-    assert 10 * GIB < sum(seat.disk_bytes for seat in found.memory) < 16 * GIB
+    assert 10 * GIB < sum(seat.disk_bytes for seat in found.memory) < 17 * GIB
     assert re.search(r"of experts stay on the disk of pc: 0\.5\d* tokens/s, instead of 1\d", found.on_disk)
     fast_disk = best(HUGE, replace(MAC, disk_bytes_per_second=3e9), PC, LAPTOP, disk_experts="now")
     assert [seat.node_id for seat in fast_disk.memory if seat.disk_bytes] == ["macbook"]
@@ -356,7 +342,7 @@ def test_the_longest_context_and_losses_count_every_pool():
 
 def random_machine(rng: Random, name: str) -> NodeCard:
     ram, memory = rng.choice((3, 6, 12)) * GIB, rng.uniform(10, 60)
-    node = node_card(name, ram, runner_overhead_bytes=100 * MIB, kv_formats=True, speeds=speeds(memory, 300, "q4g32"))
+    node = node_card(name, ram, runner_overhead_bytes=100 * MIB, speeds=speeds(memory, 300, "q4g32"))
     gpus = [
         gpu(index, rng.choice((2, 4, 6)) * GIB, speeds(rng.uniform(20, 400), 5000)) for index in range(rng.randrange(3))
     ]

@@ -16,7 +16,6 @@ from meshinfer.planning.planner import plan_for, validate_placement
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.search.settling import Settling, settled
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -51,10 +50,9 @@ def test_an_unusable_size_changes_nothing(size: int) -> None:
     assert placed(size) == placed(0)
 
 
-def test_there_is_no_cache_without_experts_in_ram_or_beside_an_earlier_release() -> None:
+def test_there_is_no_cache_without_experts_in_ram() -> None:
     for card in (gguf_model(64, 5120, 27_648), gguf_model(8, 2048, 768, experts=128, used=8)):
         assert placed(SIZE, card=card) == placed(0, card=card)
-    assert cache_sizes(placed(SIZE, node_card("earlier", MIB))) == [0]
 
 
 @pytest.mark.parametrize(("before", "after"), [(0, SIZE), (SIZE, 0), (SIZE, SIZE), (3 * GIB, SIZE)])

@@ -66,7 +66,7 @@ def test_8_bits_in_memory_go_first_unless_the_conversation_takes_minutes_to_comp
     nodes, card, split = household(QWEN)
 
     def with_room_for_8_bits(tokens: int) -> list[NodeCard]:
-        needs = RangeNeeds.of(with_kv_format(card, "q8"), tokens, 1, nodes[0].arithmetic, 512, shrinks_chunks=True)
+        needs = RangeNeeds.of(with_kv_format(card, "q8"), tokens, 1, nodes[0].arithmetic, 512)
         need_bytes = NodeCapacity(needs, nodes[0].runner_overhead_bytes, 0).need(0, card.layer_count)
         return [replace(nodes[0], memory_usable_bytes=need_bytes), nodes[1]]
 
@@ -132,16 +132,13 @@ def test_the_searches_count_slots_as_a_lease_does() -> None:
     assert seat_memory(card, placement, 0, node, 512).need_bytes == needs.need(0, 12) + node.runner_overhead_bytes
 
 
-@pytest.mark.parametrize(
-    ("slots", "is_known", "why"), [(4, True, "needs 8 expert slots"), (8, None, "newer meshinfer")]
-)
-def test_impossible_slots_are_refused(slots: int, is_known: bool | None, why: str) -> None:
+def test_too_few_slots_are_refused() -> None:
     (node, other), card, split = household(QWEN)
-    seat = Seat(node.node_id, 0, 40, offload=Offload(disk_expert_layers=40, expert_slots=slots))
-    topology = Topology.of([node, replace(other, fails_over_to_disk=is_known)], ())
+    seat = Seat(node.node_id, 0, 40, offload=Offload(disk_expert_layers=40, expert_slots=4))
+    topology = Topology.of([node, other], ())
     verdict = validate_placement(replace(split, seats=(seat,)), topology, card)
     assert isinstance(verdict, Refusal)
-    assert why in verdict.explanation
+    assert "needs 8 expert slots" in verdict.explanation
 
 
 def test_a_placement_without_slots_has_the_json_of_earlier_releases() -> None:

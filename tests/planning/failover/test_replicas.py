@@ -89,7 +89,6 @@ def test_a_node_without_a_store_gets_files_but_no_blocks() -> None:
     cards = [replace(card, stores_cache=False) for card in (*FULL, node("d", 8))]
     assert replicas(*cards) == [None] * 3
     assert backup_node(SPLIT, 1, cards) == cards[3]
-    assert backup_node(SPLIT, 1, [*cards[:3], replace(cards[3], backups=None)]) == cards[2], "an earlier release"
 
 
 def test_each_node_gets_only_the_spare_layers_that_it_could_hold() -> None:

@@ -21,7 +21,7 @@ LAG = CacheLag(missing_bytes=100, transfer_seconds=1.0, block_seconds=0.1, prefi
 
 
 def mesh(**of_b: object) -> Topology:
-    on = {"stores_cache": True, "kv_formats": True}
+    on = {"stores_cache": True}
     return Topology.of((node_card("a", **on), node_card("b", **on | of_b)), ())
 
 
@@ -30,7 +30,7 @@ def test_a_move_costs_the_transfer_if_that_is_faster() -> None:
     assert cache_move_seconds(OLD, OLD, mesh(), MODEL, 8000) == 0
 
 
-@pytest.mark.parametrize("of_b", [{"stores_cache": False}, {"kv_formats": False}, {"disk_bytes_per_second": 1.0}])
+@pytest.mark.parametrize("of_b", [{"stores_cache": False}, {"disk_bytes_per_second": 1.0}])
 def test_a_move_costs_the_prefill_if_no_transfer_helps(of_b: dict[str, object]) -> None:
     assert cache_move_seconds(OLD, NEW, mesh(**of_b), MODEL, 8000) == prefill_seconds(NEW, mesh(**of_b), MODEL, 0, 8000)
 

@@ -39,7 +39,6 @@ WIFI = 5e-3, 3.7e7
 LINKS = WIFI, WIFI, (2e-2, 8e6), (3e-4, 1.17e8), (2e-4, 2e9)
 """Round trips in seconds, and bytes per second."""
 KINDS = "Mac", "Mac", "Mac", "Windows CPU", "Windows iGPU", "Windows GPU", "Windows CUDA", "Linux CPU", "Linux iGPU", "Linux GPU", "Linux CUDA"  # fmt: skip
-_CAPABILITIES = "tensor_groups", "rolls_back", "rolls_back_vlm", "kv_formats", "uses_mtp", "uses_gguf_mtp", "runs_hybrid_gguf", "fails_over_to_disk"  # fmt: skip
 
 
 def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
@@ -51,7 +50,7 @@ def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
     processor = cpu(ram, speeds(ram_gb, gflops))
     discrete = speeds(rate := random.uniform(200, 800), rate * random.uniform(40, 100))
     node = replace(
-        node_card(name, usable, **dict.fromkeys(_CAPABILITIES, True)),
+        node_card(name, usable, uses_mtp=True),
         platform=system,
         addresses=(f"{name}:1",),
         memory_total_bytes=ram,

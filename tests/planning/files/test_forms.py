@@ -61,7 +61,6 @@ MESHES = {
     "a Mac beside Windows": ([MAC, WIN], "mlx"),
     "a new Mac beside Windows": ([unmeasured(without_llama(MAC)), WIN], "mlx"),
     "Windows beside a Mac that leaves": ([replace(MAC, draining=True), WIN], "gguf"),
-    "a Mac beside a GPU of an earlier release": ([MAC, replace(without_llama(PC), reads_gguf=False)], "mlx"),
 }
 
 
@@ -102,7 +101,7 @@ def test_llama_cpp_is_offered_beside_an_idle_gpu(idle_gpu_bytes: int | None, nee
         (14, "UD-Q4_K_M", 0, False),
         (9.5, "UD-Q3_K_M", 3, False),
         (7.5, "UD-IQ3_XXS", 3, False),
-        (5, "UD-Q4_K_M", 0, True),
+        (5, "UD-Q4_K_XL", 0, True),
     ],
 )
 def test_less_memory_gets_fewer_bits_and_then_the_disk(gib: float, tag: str, bits: int, from_disk: bool) -> None:
@@ -124,7 +123,7 @@ def test_a_stored_file_is_never_replaced(alias: str, stored: str) -> None:
 
 @pytest.mark.parametrize("uses_mtp", [True, False])
 def test_a_file_with_an_mtp_head_is_taken_where_that_is_faster(uses_mtp: bool) -> None:
-    node = replace(PC, uses_mtp=uses_mtp, uses_gguf_mtp=uses_mtp)
+    node = replace(PC, uses_mtp=uses_mtp)
     assert ("MTP" in chosen_form(ONLY_LLAMA, Topology.of([node], ())).model_id) == uses_mtp
 
 

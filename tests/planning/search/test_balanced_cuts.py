@@ -1,5 +1,6 @@
 """Cuts and memory of layer ranges, compared with brute force and measurements."""
 
+from dataclasses import replace
 from itertools import combinations, pairwise
 
 import pytest
@@ -11,6 +12,7 @@ from meshinfer.planning.capacity.memory import FULL, NodeCapacity, RangeNeeds, a
 from meshinfer.planning.search.balanced_cuts import balanced_cuts
 from meshinfer.planning.search.cut_points import boundaries, furthest
 from meshinfer.testing.cards import model_card
+from meshinfer.topology.arithmetic import Arithmetic
 from tests.planning.planning_cases import models, nodes, placement_of, workloads
 
 
@@ -31,7 +33,7 @@ def test_range_needs_agree_with_seat_memory(card, cards, workload, chunk, data):
     start = data.draw(st.integers(0, card.layer_count - 1))
     end = data.draw(st.integers(start + 1, card.layer_count))
     for node, capacity in zip(cards, capacities_of(cards, card, workload, chunk), strict=True):
-        seat = placement_of(card, workload, [node.node_id], (start, end))
+        seat = replace(placement_of(card, workload, [node.node_id], (start, end)), shrinks_chunks=True, kv_cache="f32")
         memory = seat_memory(card, seat, 0, node, chunk)
         assert capacity.need(start, end) == memory.need_bytes
         assert capacity.fits(start, end) == (memory.shortfall_bytes == 0) == (capacity.share(start, end) <= FULL)
@@ -91,7 +93,7 @@ def test_boundaries_ignore_invalid_cut_points(cut_points, count):
 def test_odd_number_of_layers_on_two_equal_nodes():
     """A split by rounded averages can lose the middle layer."""
     card = model_card([MIB] * 61)
-    needs = RangeNeeds.of(card, 1, 1, False, 1)
+    needs = RangeNeeds.of(card, 1, 1, Arithmetic.AS_STORED, 1)
     capacity = NodeCapacity(needs, 0, 100 * MIB)
     cuts = balanced_cuts([capacity, capacity], boundaries(card))
     assert cuts is not None
@@ -112,14 +114,12 @@ def test_activation_peak_agrees_with_measurements(layers, chunk, context, measur
         attention_heads=9,
         vocab_size=2000,
     )
-    predicted = activation_bytes(card, context, 1, True, chunk) / 1e6
+    predicted = activation_bytes(card, context, 1, Arithmetic.FLOAT32, chunk) / 1e6
     assert measured_mb <= predicted <= measured_mb * 1.2
 
 
 def test_unknown_widths_are_overestimated():
     known = model_card(hidden_size=4096, intermediate_size=14_336, attention_heads=32)
     unknown = model_card(hidden_size=4096, intermediate_size=0, attention_heads=0)
-    for computes_float32 in (False, True):
-        assert activation_bytes(unknown, 4096, 1, computes_float32, 512) >= activation_bytes(
-            known, 4096, 1, computes_float32, 512
-        )
+    for each in (Arithmetic.AS_STORED, Arithmetic.FLOAT32):
+        assert activation_bytes(unknown, 4096, 1, each, 512) >= activation_bytes(known, 4096, 1, each, 512)

@@ -24,7 +24,7 @@ from tests.planning.planning_cases import (
 
 
 def rank_card(name: str, *, host: str = "", **more) -> NodeCard:
-    return node_card(name, addresses=(f"{host or name}:4001",), tensor_groups=True, speeds=(STEADY,), **more)
+    return node_card(name, addresses=(f"{host or name}:4001",), speeds=(STEADY,), **more)
 
 
 @pytest.mark.parametrize(("rtt_seconds", "strategy"), [(0.0002, "tensor"), (0.010, "pipeline")])
@@ -82,7 +82,6 @@ ADA, BEA = rank_card("ada"), rank_card("bea")
     [
         ((ADA, BEA), replace(LARGE, tensor_degrees=()), "tensor", "cannot run in a tensor group"),
         ((ADA, BEA), replace(LARGE, tensor_degrees=(3,)), "tensor", "3 nodes, but only ada and bea can take part"),
-        ((ADA, replace(BEA, tensor_groups=False)), LARGE, "tensor", "only ada can take part"),
         ((ADA, BEA), replace(LARGE, tensor_degrees=(2,)), "hybrid", "a hybrid needs at least one more"),
         ((ADA, replace(BEA, computes_float32=True)), LARGE, "tensor", "different types of numbers"),
         ((ADA, replace(BEA, memory_usable_bytes=MIB)), LARGE, "tensor", "on ada and bea: they lack memory"),

@@ -15,11 +15,12 @@ from meshinfer.base.units import MIB
 from meshinfer.planning.costs.cost import hop_seconds
 from meshinfer.planning.costs.measured import link_rates
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.planner import plan, predict_placement, validate_placement
+from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.search import placement_search
 from meshinfer.planning.search.fastest_cuts import quickest_cuts
 from meshinfer.planning.search.groups import groups
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.placement_search import Pipeline, quickest, quickest_with_groups
 from meshinfer.planning.search.stage_hosts import StageHost
 from meshinfer.planning.workload import Constraints, Workload
@@ -49,7 +50,6 @@ def random_problem(seed: int, nodes: int, layers: int) -> Problem:
             runner_overhead_bytes=rng.choice([0, 20 * MIB]),
             computes_float32=rng.random() < 0.2,
             addresses=(f"192.0.2.{index}:4001",),
-            tensor_groups=True,
             speeds=(
                 KindSpeed(
                     "q4g64",

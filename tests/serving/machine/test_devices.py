@@ -190,7 +190,7 @@ async def test_memory_that_the_firmware_reserves_is_offered(ram: int, reserved: 
     """A Ryzen AI Max with 128 GB. Not every system reports the reservation."""
     gpu = FoundDevice("Vulkan0", "Radeon 8060S", "Vulkan", 112 * GIB, 112 * GIB, True, reserved_bytes=reserved * GIB)
     machine = Machine(found=(gpu, replace(CPU, total_bytes=ram * GIB)))
-    machine.announce(memory_usable_bytes=(ram - 5) * GIB, reads_gguf=True, kv_formats=True)
+    machine.announce(memory_usable_bytes=(ram - 5) * GIB)
     async with machine.running():
         assert machine.card.usable_bytes("Vulkan0") == int(0.9 * (pool * GIB))
     (seat,) = best(LARGE, machine.card, engine="llama").placement.seats

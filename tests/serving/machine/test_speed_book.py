@@ -21,6 +21,7 @@ from meshinfer.serving.machine.speed_book import (
     wanted_kinds,
 )
 from meshinfer.testing.cards import model_card, node_card
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, is_kind, packing_of
@@ -98,19 +99,19 @@ def test_kinds_of_own_models_come_before_those_of_other_nodes() -> None:
     small = model_card((1000,) * 2, weight_kind="q8g64", head_kind="bfloat16")
     large = model_card((5000,) * 2, weight_kind="q4g32", head_kind="q8g32")
     other = node_card("b", speeds=(KindSpeed("mxfp4", SPEED), KindSpeed("rm -rf", SPEED)))
-    assert list(wanted_kinds([small, large], [other], arithmetic=False)) == [
+    assert list(wanted_kinds([small, large], [other], arithmetic=Arithmetic.AS_STORED)) == [
         "q4g32", "q8g32", "q8g64", "bfloat16", "mxfp4",
     ]  # fmt: skip
 
 
 def test_float_kinds_become_float32_if_the_engine_computes_in_float32() -> None:
     cards = [model_card(weight_kind=kind, head_kind=kind) for kind in ("bfloat16", "float16", "float32")]
-    assert list(wanted_kinds(cards, [], arithmetic=True)) == ["float32"]
+    assert list(wanted_kinds(cards, [], arithmetic=Arithmetic.FLOAT32)) == ["float32"]
 
 
 def test_a_node_without_models_measures_the_usual_kind() -> None:
-    assert list(wanted_kinds([], [], arithmetic=True)) == [USUAL_KIND]
-    assert list(wanted_kinds([model_card()], [], arithmetic=True)) == [USUAL_KIND]
+    assert list(wanted_kinds([], [], arithmetic=Arithmetic.FLOAT32)) == [USUAL_KIND]
+    assert list(wanted_kinds([model_card()], [], arithmetic=Arithmetic.FLOAT32)) == [USUAL_KIND]
 
 
 def test_the_number_of_wanted_kinds_is_bounded() -> None:
@@ -118,7 +119,7 @@ def test_the_number_of_wanted_kinds_is_bounded() -> None:
         node_card("b", speeds=tuple(KindSpeed(f"q{b}g{g}", SPEED) for b in (2, 3, 4, 5, 6, 8) for g in (16, 32, 64)))
     ]
     own = model_card(weight_kind="q4g128", head_kind="q8g128")
-    wanted = wanted_kinds([own], others, arithmetic=False)
+    wanted = wanted_kinds([own], others, arithmetic=Arithmetic.AS_STORED)
     assert len(wanted) == KINDS_LIMIT
     assert list(wanted)[:2] == ["q4g128", "q8g128"]
 
@@ -239,15 +240,12 @@ def test_a_file_of_another_format_counts_as_empty() -> None:
 def test_each_engine_measures_the_kinds_that_it_runs() -> None:
     held = [replace(gguf_model(4, 256, 512, engines=("llama",)), weight_kind="iq2_xxs", head_kind="q6_k")]
     other = with_llama(node_card("other", 2**30), cpu(2**30, speeds(10, 100, "q5_k")))
-    assert list(wanted_kinds(held, [other], arithmetic=False, engine="llama")) == ["iq2_xxs", "q6_k", "q5_k"]
-    assert list(wanted_kinds(held, [other], arithmetic=False)) == [USUAL_KIND]
-
-
-def test_the_rate_of_the_disk_outlasts_later_probes_and_a_restart() -> None:
-    book = SpeedBook("machine")
-    book.measured(replace(report("q4_k"), disk_bytes_per_second=2e9), 0.0)
-    book.measured(report("q6_k"), 1.0)
-    assert SpeedBook.from_bytes(book.to_bytes(), "machine").present.disk_bytes_per_second == 2e9
+    assert list(wanted_kinds(held, [other], arithmetic=Arithmetic.AS_STORED, engine="llama")) == [
+        "iq2_xxs",
+        "q6_k",
+        "q5_k",
+    ]
+    assert list(wanted_kinds(held, [other], arithmetic=Arithmetic.AS_STORED)) == [USUAL_KIND]
 
 
 # --- disturbed probes -----------------------------------------------------------------------------

@@ -30,6 +30,7 @@ from meshinfer.serving.machine.throttling import KEPT_SECONDS
 from meshinfer.serving.seats.held_seat import SeatKey
 from meshinfer.serving.seats.probe_gate import ProbeGate
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import NodeSpeed
@@ -95,7 +96,7 @@ class Node:
             running=lambda: self.running,
             fingerprint=lambda: self.fingerprint,
             ask=self.ask,
-            arithmetic=False,
+            arithmetic=Arithmetic.AS_STORED,
             in_thread=at_once,
             is_slowed=lambda: self.is_slowed,
             own_card=self.own_card,
@@ -327,7 +328,7 @@ def test_step_seconds_equal_the_planner_s_prediction(context: float) -> None:
     speed = NodeSpeed(1e9, 1e11, 0.001, 0.002, 0.003, 2e9)
     layers = (LayerCard(TensorBytes(10**7), 512, kv_tokens_limit=1024), LayerCard(TensorBytes(10**7), 512, 0, 4096))
     card = replace(model_card((10**7,) * 8), layers=layers * 4)
-    work = model_work(card, arithmetic=False)
+    work = model_work(card, arithmetic=Arithmetic.AS_STORED)
     held = sum(
         layer.cached_tokens(context) * layer.cache_bytes_per_token + layer.state_bytes for layer in work.layers[2:6]
     )

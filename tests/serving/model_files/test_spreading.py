@@ -81,7 +81,6 @@ class MeshNode(Node):
         super().__init__(name, home / "models", nodes)
         self.shares = shares
         self.main_node_id = ""
-        self.reads_gguf = True
         self.most_sessions = 4
         self.revision = REVISION
         """The hub's newest one."""
@@ -108,7 +107,6 @@ class MeshNode(Node):
                     node.node_id,
                     holds=(),
                     main_node_id=getattr(node, "main_node_id", ""),
-                    reads_gguf=getattr(node, "reads_gguf", True),
                     models=node.store.held(),
                     parts=node.parts.announced_parts(),
                     rank_parts=node.parts.announced_rank_parts(),
@@ -252,12 +250,6 @@ async def test_a_gguf_file_larger_than_the_disk_is_spread_in_windows(
     assert indexed
     assert part
     assert (indexed.info, indexed.index) == (part.info, part.index)
-
-    # A node of an earlier release learns why it gets no card, and so neither plans nor copies the model.
-    chris = node(nodes, "chris")
-    chris.reads_gguf = False
-    with pytest.raises(PeerLost, match=r"is stored in GGUF format\. Update meshinfer on"):
-        await chris.cards.get(model_id)
 
 
 async def test_the_ranks_of_a_tensor_group_get_their_shares(

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 
 members = st.sets(st.text(min_size=1, max_size=8).map(NodeId), max_size=12)
 

@@ -48,9 +48,3 @@ async def test_a_salted_response_continues_from_its_replica(autojump_clock) -> N
         assert (
             0 < max(mesh.computed[heir.node_id], mesh.computed[first.node_id] - len(PROMPT) - 300) <= 3 * BLOCK_TOKENS
         )
-
-
-async def test_a_salted_request_uses_no_cache_on_an_earlier_release(autojump_clock) -> None:
-    async with running(1, DENSE) as mesh:
-        mesh.origin.serving.this_node.announce(salts_cache=False)
-        assert [await hits(mesh, salt) for salt in ("ann", "ann", "", "")] == [False, False, False, True]

@@ -17,7 +17,6 @@ from meshinfer.serving.sessions.idle_prefill import IdlePrefill
 from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed, Step
-from meshinfer.topology.card import NodeCard
 from meshinfer.wire.requests import Generated, GenerateRequest
 from tests.sim.caches.test_snapshots import hybrid_card
 from tests.sim.whole_agents import simulate
@@ -118,7 +117,7 @@ def test_it_keeps_the_salt_and_stores_nothing_private() -> None:
     play(scenario)
 
 
-@pytest.mark.parametrize("reason", ["battery", "earlier release", "small pool", "unload", "clear"])
+@pytest.mark.parametrize("reason", ["battery", "small pool", "unload", "clear"])
 def test_it_stays_off(reason: str) -> None:
     async def scenario(case: Case) -> None:
         serving = case.origin.serving
@@ -136,10 +135,7 @@ def test_it_stays_off(reason: str) -> None:
         assert not case.steps
         assert [each.epoch for each in case.origin.instances()] == [before.epoch] * (reason != "unload")
 
-    def equip(card: NodeCard) -> NodeCard:
-        return replace(card, yields_prefills=reason != "earlier release")
-
-    play(scenario, equip=equip)
+    play(scenario)
 
 
 def test_it_ends_with_a_lost_node() -> None:

@@ -200,7 +200,7 @@ async def test_with_three_nodes_the_one_with_the_files_keeps_the_replica_and_tak
             part = HeldPart(MIXTURE.model_id, MIXTURE.digest, ((seat.start, seat.end),), 1, 1)
             node.serving.this_node.update_card(models=(), parts=(part,))
         await trio.sleep(30)
-        backups = own.serving.this_node.own_card().backups or ()
+        backups = own.serving.this_node.own_card().backups
         assert {each.seat for each in backups if not each.is_futile} == {*split.seats[1:]}
         before = set(middle.serving.seats.runners.pids().values())
         cluster.kill(last)
@@ -229,11 +229,6 @@ def with_disk(rate: float) -> Callable[[NodeCard], NodeCard]:
             {"settings": {"failover_to_disk": False}}, "the setting failover_to_disk is off", marks=pytest.mark.slow
         ),
         ({"equip": with_disk(1e6)}, "it would decode only 0."),
-        pytest.param(
-            {"equip": lambda card: replace(card, fails_over_to_disk=None)},
-            "node0 runs an earlier release",
-            marks=pytest.mark.slow,
-        ),
         pytest.param(
             {"model": replace(MIXTURE, has_resident_experts=True)},
             "MLX cannot read its experts",
@@ -276,7 +271,7 @@ async def test_the_failover_is_announced_beforehand(autojump_clock: MockClock) -
 
 async def test_a_user_can_load_a_model_with_experts_on_the_disk(autojump_clock: MockClock) -> None:
     def equip(card: NodeCard) -> NodeCard:
-        return replace(card, memory_usable_bytes=24 * MIB, kv_formats=True)
+        return replace(card, memory_usable_bytes=24 * MIB)
 
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE, equip=equip).running(2) as cluster:
         wish = Place(MIXTURE.model_id, Workload(256, 1), Constraints(disk_experts="last"))

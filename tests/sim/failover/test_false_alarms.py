@@ -14,7 +14,7 @@ from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.serving.absences import STALL_SECONDS, NodeAway
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer

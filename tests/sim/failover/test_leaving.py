@@ -18,8 +18,8 @@ import trio.testing
 from meshinfer.base.errors import NodeLeaving, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.workload import Constraints
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import AHEAD
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.seats.epochs import DELETED_SECONDS
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer

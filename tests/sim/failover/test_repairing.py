@@ -15,8 +15,8 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
 from meshinfer.cli.agents.up_output import is_for_people
 from meshinfer.planning.workload import Constraints
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
 from meshinfer.serving.seats.held_seat import WARM_SECONDS
 from meshinfer.serving.seats.runners import PROCESS_SECONDS

@@ -10,7 +10,7 @@ from meshinfer.mesh import membership_driver
 from meshinfer.mesh.membership_driver import ALONE_SECONDS, RESUMING_SECONDS
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import cluster_of_small_model, simulate

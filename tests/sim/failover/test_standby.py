@@ -57,7 +57,7 @@ class Served:
 
     async def loaded(self, count: int = 1) -> list[FakeRunner]:
         def loaded() -> int:
-            return sum(each.is_loaded for each in self.origin.serving.this_node.own_card().backups or ())
+            return sum(each.is_loaded for each in self.origin.serving.this_node.own_card().backups)
 
         await self.cluster.until(lambda: loaded() == count)
         return self.standbys()

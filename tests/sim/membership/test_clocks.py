@@ -27,7 +27,7 @@ def trace(name: str, clocks: dict[str, NodeClocks]) -> list[str]:
     outcome = play(SCENARIOS[name], 1, clocks, events.append)
     assert outcome.violations == ()
     # The token of a channel is truly random.
-    events = [re.sub(r"gets channel/1 .*", "gets channel/1", line) for line in events]
+    events = [re.sub(r"gets channel .*", "gets channel", line) for line in events]
     return [*sorted(events), *(repr(answer) for answer in outcome.answers), repr(outcome.settled_seconds)]
 
 
@@ -66,14 +66,14 @@ def test_each_node_reads_its_own_clock() -> None:
             read["handler"] = trio.current_time() - shared_time()
             return payload
 
-        other.serve("ping/1", handle)
+        other.serve("ping", handle)
         async with trio.open_nursery() as nursery:
             with behind.worn():
                 await nursery.start(other.run)
             with ahead.worn():
                 await nursery.start(one.run)
                 await one.dial(other.addresses()[0], None, 1.0)
-                await one.call(other.node_id, "ping/1", b"", 1.0)
+                await one.call(other.node_id, "ping", b"", 1.0)
                 read["caller"] = trio.current_time() - shared_time()
                 until, wall = trio.current_time() + 2.0, time.time()
                 await trio.sleep_until(until)

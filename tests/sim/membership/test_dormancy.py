@@ -162,7 +162,7 @@ async def test_a_dormant_mesh_learns_of_a_crashed_standby_and_restarts_it_on_tim
 
         def is_listed() -> bool:
             card = holder.serving.this_node.mesh.topology().by_id[backup.node_id]
-            return any(each.is_loaded for each in card.backups or ())
+            return any(each.is_loaded for each in card.backups)
 
         await cluster.until(is_listed)
         await become_dormant(cluster)

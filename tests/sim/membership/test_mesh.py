@@ -358,8 +358,8 @@ async def test_malformed_answer_to_a_pull_is_ignored(autojump_clock, tmp_path: P
         async def garbage(caller: NodeId, payload: bytes) -> bytes:
             return b"\xff" * 1000
 
-        faulty.serve("view/1", garbage)
-        faulty.serve("ping/1", garbage)
+        faulty.serve("view", garbage)
+        faulty.serve("ping", garbage)
         async with trio.open_nursery() as nursery:
             await nursery.start(faulty.run)
             await faulty.dial(sim.transports[NodeId("n0")].addresses()[0], NodeId("n0"), 1)

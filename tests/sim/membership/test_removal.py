@@ -395,20 +395,6 @@ async def test_removal_is_final_in_any_order_of_events(seed: int, autojump_clock
         await assert_one_mesh(cluster, [node for node in cluster.live() if node.node_id in members], outside)
 
 
-async def test_an_earlier_release_is_marked_beforehand_and_disconnected(autojump_clock) -> None:
-    async with mesh_of(2) as cluster:
-        first, removed = cluster.nodes
-        old = await start_with(cluster, "old", "", first)  # it has no roster, and the simulation asks it for no key
-        first.transport.keyring.on_proof(old.node_id, key_of(FIRST_CODE))
-        await cluster.settle()
-        await trio.sleep(5)
-        assert [each.name for each in first.roster.roster.members if not each.changes_key] == ["old"]
-        calls = cluster.network.received_messages[old.node_id, ROSTER]
-        assert await remove(first, removed) == {first.node_id}
-        assert cluster.network.received_messages[old.node_id, ROSTER] > calls
-        assert old.node_id not in first.transport.peers()
-
-
 async def test_no_model_waits_for_a_removed_laptop(autojump_clock) -> None:
     async with mesh_of(3) as cluster:
         first, _, lost = cluster.nodes

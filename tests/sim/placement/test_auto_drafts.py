@@ -75,10 +75,9 @@ def test_sizes_count_by_the_bytes_that_a_token_reads() -> None:
         (mesh(5500, SMALL, HEAD, uses_mtp=False), SMALL.model_id, False),
         (mesh(5500, SMALL, model=replace(LARGE, mtp=MtpCard(TensorBytes(MIB), 0))), "", True),
         (mesh(4100, SMALL), "", False),
-        (mesh(5500, SMALL, speculates=None), "", False),
         (mesh(5500, SMALL, speculates=False), "", False),
     ],
-    ids=["roomy", "tight", "separate head", "mtp off", "own head", "no third node", "earlier release", "off"],
+    ids=["roomy", "tight", "separate head", "mtp off", "own head", "no third node", "off"],
 )
 def test_plans_and_requests_get_the_same_source(cluster: Cluster, draft: str, mtp: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -119,7 +118,7 @@ def test_a_repair_uses_the_standby_and_loads_no_draft_model(victim: int) -> None
         before = await served(cluster)
         await trio.sleep(20)
         cards = cluster.nodes[0].mesh.topology().nodes
-        (standby,) = (it.standby for card in cards for it in card.backups or () if it.seat == before.seats[0])
+        (standby,) = (it.standby for card in cards for it in card.backups if it.seat == before.seats[0])
         cluster.kill(next(node for node in cluster.nodes if node.node_id == before.node_ids[victim]))
         survivors, after = runners(cluster), await served(cluster)
         assert before.auto_draft
@@ -144,11 +143,12 @@ def test_only_a_first_cut_makes_room(may_shift: bool) -> None:
     assert (found and found.placement.seats[0].end) == (3 if may_shift else None)
 
 
-def test_a_named_draft_model_is_priced_with_its_window_except_on_earlier_releases() -> None:
+def test_a_named_draft_model_is_priced_with_its_window() -> None:
     card = with_draft(LARGE, named("small", 400, kv_elements_per_token=64))
     long = Placement(LARGE.model_id, LARGE.digest, 8, "pipeline", DIRECT, 32_768, 1, (Seat(NodeId("a"), 0, 8),))
-    new, old = (seat_memory(card, long, 0, node_card("a", speculates=it), 512).cache_bytes for it in (True, None))
-    assert old == 16 * new > 0
+    sizes = (seat_memory(card, replace(long, context_tokens=it), 0, node_card("a"), 512) for it in (2048, 32_768))
+    window, whole = (each.cache_bytes for each in sizes)
+    assert whole == window > 0
 
 
 def test_it_goes_before_a_model_is_evicted() -> None:

@@ -15,7 +15,6 @@ from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.election import elect
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.witness import SPEED
@@ -96,22 +95,6 @@ def test_a_busy_model_moves_to_a_gpu_once_that_is_measured() -> None:
         assert placement(node).seats[0].offload.gpu_layers == 4
 
     simulate(cluster_of(model, lambda card: replace(with_gpu(card), speeds=slow)), scenario, 1)
-
-
-def test_a_node_of_an_earlier_release_neither_plans_nor_holds_a_gguf_model() -> None:
-    async def scenario(cluster: Cluster) -> None:
-        old = cluster.node_of(elect(MODEL.model_id, [node.node_id for node in cluster.nodes])[0])
-        assert old is not None
-        old.serving.this_node.announce(reads_gguf=False, models=())
-        old.serving.planner.place = old.serving.planner.repair = None  # type: ignore[assignment]
-        new = [node for node in cluster.nodes if node is not old]
-        await cluster.until(lambda: not any(node.mesh.topology().by_id[old.node_id].reads_gguf for node in new))
-        assert await answers(cluster, new[0], 100, 3)
-        lost, kept, spare = sorted(new, key=lambda node: node.node_id not in placement(new[0]).node_ids)
-        cluster.kill(lost)
-        await cluster.until(lambda: {*placement(kept).node_ids} == {kept.node_id, spare.node_id})
-
-    simulate(cluster_of(MODEL, lambda card: replace(card, memory_usable_bytes=24 * MIB)), scenario, 4)
 
 
 def test_experts_go_to_the_disk_last_and_only_if_allowed() -> None:

@@ -107,7 +107,7 @@ def test_a_request_waits_for_a_model_that_is_never_idle() -> None:
             before = answered
             await cluster.until(lambda: answered > before)
             clients.cancel_scope.cancel()
-        assert not any(card.awaited for card in one.mesh.topology().nodes)
+        assert not any(card.claims for card in one.mesh.topology().nodes)
 
     simulate(cluster_of(request_stall_seconds=3.0), scenario, 2)
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from meshinfer.planning.planner import predict_placement
+from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.testing.witness import run_repeatably
 from tests import slow_except

@@ -16,7 +16,7 @@ from tests.tools.timed_mesh import DENSE, HOME_WIFI, SimLan, SimLaptop, TimedMes
 pytestmark = pytest.mark.ci
 
 THUNDERBOLT = SimLan(10_000, 2e-5, is_wifi=False)
-MODEL = replace(DENSE, layers=DENSE.layers[:8], cut_points=tuple(range(1, 8)), tensor_degrees=(2,))
+MODEL = replace(DENSE, layers=DENSE.layers[:8], cut_points=tuple(range(1, 8)))
 
 
 def instance(mesh: TimedMesh) -> Instance:
@@ -33,8 +33,8 @@ async def join(mesh: TimedMesh, speed: float, **facts: object) -> None:
 @pytest.mark.parametrize("memory_bytes", [3 * GIB // 2, 12 * GIB], ids=["split", "whole"])
 def test_a_cable_brings_a_tensor_group_until_it_is_pulled(memory_bytes: int) -> None:
     async def scenario() -> None:
-        mesh = TimedMesh([SimLaptop(0.3, memory_bytes)] * 2, model=MODEL)
-        mesh.workload, mesh.tensor_groups = replace(mesh.workload, concurrency=1), True
+        mesh = TimedMesh([SimLaptop(0.3, memory_bytes)] * 2, model=replace(MODEL, tensor_degrees=(2,)))
+        mesh.workload = replace(mesh.workload, concurrency=1)
         async with mesh.serving():
             await mesh.respond(mesh.text(8), 20)
             assert instance(mesh).placement.strategy == "pipeline"

@@ -112,15 +112,12 @@ def play(
     scenario: Callable[[Room], Awaitable[T]],
     memory_mib: tuple[int, ...],
     ahead_seconds: tuple[float, ...] = (),
-    level: int | None = None,
     **settings: Any,
 ) -> T:
-    """Run `scenario` with one node for each of `memory_mib`. `level` is the protocol level of the last one."""
+    """Run `scenario` with one node for each of `memory_mib`."""
 
     def equip(card: NodeCard) -> NodeCard:
         at = int(card.name.removeprefix("node"))
-        is_old = level is not None and at == len(memory_mib) - 1
-        card = replace(card, protocol_level=level) if is_old else card
         return replace(card, memory_usable_bytes=memory_mib[at] * MIB)
 
     async def main() -> T:
@@ -299,21 +296,6 @@ def test_a_load_of_an_earlier_release_dates_from_its_file(is_later: bool) -> Non
         assert (A in room.loaded()) == is_later
 
     play(scenario, ON_FIRST, (0.0, 0.0))
-
-
-@pytest.mark.ci
-def test_an_instance_that_an_earlier_release_has_placed_stays() -> None:
-    async def scenario(room: Room) -> None:
-        await room.do(0, "load")
-        await room.do(0, "unload")
-        # Placing directly leaves no trace of a request, as with an earlier release.
-        with room.node(1).clocks.worn():
-            await room.node(1).serving.planner_client.place(Place(A, Workload(512, 1), Constraints()))
-        await trio.sleep(SETTLE_SECONDS)
-        await room.leave(1, "off")
-        assert A in room.loaded()
-
-    play(scenario, ON_FIRST, (0.0, 0.0), level=0)
 
 
 NODES = 3

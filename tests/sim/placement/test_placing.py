@@ -15,8 +15,8 @@ import trio.testing
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, PlacementId, instance_id_for
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.election import elect
 from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.election import elect
 from meshinfer.serving.placement.instance_choice import Begun
 from meshinfer.serving.placement.leasing import MAX_PLANNINGS
 from meshinfer.serving.placement.planner_client import PlannerClient

@@ -66,6 +66,7 @@ async def test_estimated_links_of_candidates_are_measured(tmp_path: Path) -> Non
         out_of_reach=frozenset,
         is_resuming=lambda: False,
         want_links=asked.update,
+        mesh_ids=tuple,
     )
     this_node = ThisNode(
         settings=settings,

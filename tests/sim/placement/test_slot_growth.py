@@ -97,12 +97,11 @@ def test_a_burst_gets_its_slots_in_one_epoch_and_they_are_freed(nodes: int, memo
         ({"max_concurrency": 4}, range(4, 5)),
         ({"max_concurrency": 6}, range(6, 7)),
         ({"memory_mib": 340}, range(5, 16)),
-        ({"equip": lambda card: replace(card, protocol_level=1)}, range(4, 5)),
         ({"model": replace(MODEL, layers=(replace(_LAYER, flops_per_token=10**11),) * 4)}, range(4, 5)),
     ],
-    ids=["fixed", "limited", "little memory", "an earlier release", "no gain"],
+    ids=["fixed", "limited", "little memory", "no gain"],
 )
-def test_slots_stay_within_the_settings_the_memory_and_the_release(options: dict[str, Any], slots: range):
+def test_slots_stay_within_the_settings_and_the_memory(options: dict[str, Any], slots: range):
     async def scenario(cluster: Cluster) -> None:
         await burst(cluster, 16)
         assert the_instance(cluster).placement.slots in slots

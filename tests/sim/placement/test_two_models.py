@@ -11,7 +11,7 @@ import trio
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.testing.exact_answers import exact_answer

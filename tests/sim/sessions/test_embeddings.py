@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -268,11 +267,3 @@ def test_a_model_that_fits_no_node_is_refused() -> None:
             await mesh.index(mesh.nodes[0], texts(1))
 
     play(Mesh(7 * MIB), scenario, 2)
-
-
-def test_nodes_of_earlier_releases_get_no_embedder() -> None:
-    async def scenario(mesh: Mesh) -> None:
-        await mesh.index(mesh.nodes[0], texts(5 * PER_SECOND))
-        assert mesh.serving() == mesh.nodes[:1]
-
-    play(Mesh(equip=lambda card: replace(card, runs_embedders=card.name == "node0")), scenario, 3)

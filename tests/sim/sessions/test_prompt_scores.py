@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshinfer.base.errors import BadInput
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.requests import Generated, Waiting
 from tests.sim.caches.test_cache_moves import DENSE, PROMPT, RECURRENT, WORKLOAD, Mesh, running
@@ -38,12 +37,3 @@ async def test_a_failover_and_a_warm_cache_change_no_score(model: ModelCard, aut
         assert len(set(cold)) > 50
         assert await scores(mesh, lost) == cold
         assert await scores(mesh) == cold
-
-
-async def test_a_node_of_an_earlier_release_is_named(autojump_clock) -> None:
-    async with running(2, DENSE) as mesh:
-        first, last = mesh.cluster.nodes
-        last.serving.this_node.announce(scores_prompts=False)
-        await mesh.place((first, 0, 4), (last, 4, 8))
-        with pytest.raises(BadInput, match=f"{last.serving.this_node.own_card().name} .* earlier release"):
-            await scores(mesh)

@@ -17,7 +17,7 @@ from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, Refused, Unk
 from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.placement.election import elect
+from meshinfer.serving.election import elect
 from meshinfer.serving.placement.waiting import BRIEF_SECONDS
 from meshinfer.serving.seats.spare_runner import LOOK_SECONDS, REFILL_SECONDS
 from meshinfer.testing.cards import model_card
@@ -167,7 +167,6 @@ def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(i
         tokens = large - 2 if is_open_ended else 40
         request = replace(
             cluster.request((9, 8), tokens=tokens, workload=ask.workload),
-            least_context_tokens=WORKLOAD.context_tokens,
             is_open_ended=is_open_ended,
         )
         answer = await cluster.ask(origin, request, lambda index: cluster.kill(victim) if index == 5 else None)
@@ -190,7 +189,7 @@ def test_short_answer_does_not_reduce_the_context_of_a_long_one() -> None:
         origin, victim = cluster.nodes[:2]
 
         async def ask(tokens: int, on_token: Callable[[int], None] | None = None) -> None:
-            request = replace(cluster.request((tokens,), tokens, workload=large), least_context_tokens=256)
+            request = cluster.request((tokens,), tokens, workload=large)
             assert await cluster.ask(origin, request, on_token) == exact_answer((tokens,), 7, tokens)
 
         async def restart_agent() -> None:
@@ -233,7 +232,7 @@ def test_killed_runner_is_replaced_without_a_request(seed: int) -> None:
 @few
 def test_lost_planner_leaves_no_leases_behind(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
-        from meshinfer.serving.placement.election import elect
+        from meshinfer.serving.election import elect
 
         order = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])
         planner = next(node for node in cluster.nodes if node.node_id == order[0])

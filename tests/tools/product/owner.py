@@ -10,6 +10,7 @@ import trio
 
 from meshinfer.base.ids import ModelId
 from meshinfer.testing.clocks import shared_time
+from meshinfer.wire.codec import PROTOCOL_VERSION
 from tests.tools.product.history import RunHistory, action, one_of
 from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, HttpReply
 from tests.tools.product.promises import check_removed_laptop, check_stays_unloaded, loaded_models
@@ -151,6 +152,24 @@ async def _leave(history: RunHistory, rng: random.Random) -> None:
             await history.household.quit(laptop)
             await trio.sleep(rng.choice(_SECONDS))
             await history.household.boot(laptop)
+
+
+@action("owner")
+async def _update(history: RunHistory, rng: random.Random) -> None:
+    """One laptop is updated before the others, and speaks another protocol version until they follow."""
+    household = history.household
+    with history.taking(rng, "update") as laptop:
+        if laptop is None:
+            return
+        start = shared_time()
+        await household.quit(laptop)
+        household.network.protocols[laptop.node.node_id] = PROTOCOL_VERSION + 1
+        await household.boot(laptop)
+        await trio.sleep(rng.choice(_SECONDS))
+        if history.is_calm(start, but=("update",)) and not history.has_shrunk:
+            named = (await laptop.call("GET", "/members")).json["other_releases"]
+            history.require(named and not any(each["is_newer"] for each in named), "report", f"it names {named}")
+        del household.network.protocols[laptop.node.node_id]
 
 
 @action("owner", "DELETE /members/{node:path}")

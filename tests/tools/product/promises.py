@@ -259,7 +259,7 @@ async def check_rest(history: RunHistory) -> None:
         found = trace_violations((), readings) + agreement_violations(readings)
         for laptop in household.members:
             card = laptop.node.serving.this_node.own_card()
-            found += [f"{laptop.name} claims {card.claims}"] if card.awaited or card.claims else []
+            found += [f"{laptop.name} claims {card.claims}"] if card.claims else []
             found += [f"{laptop.name} has a lease"] if any(each.state == "leased" for each in card.seats) else []
             found += [f"{laptop.name} still serves a request"] if laptop.node.tasks("HTTP request") else []
             # An extra instance keeps the mesh awake until it is freed.

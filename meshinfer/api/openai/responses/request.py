@@ -263,9 +263,6 @@ class ResponsesApi:
         An unknown reference, for example after a restart, is passed on for `template_messages` to report.
         """
         try:
-            # Another implementation, such as the `ResponseMemory` of earlier releases, has no `outputs` parameter.
-            if type(self.memory) is not StoredResponses:
-                return self.memory.referred(item, path, key_id)
             return self.memory.referred(item, path, key_id, outputs)
         except BadParameter:
             return {**item, "type": "item_reference"}

@@ -14,10 +14,11 @@ from pathlib import Path
 import typer
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.output.terminal import printable, use_any_encoding
+from meshinfer.cli.output.terminal import printable
 from meshinfer.cli.share.kit.setup_engines import set_up_engines
 from meshinfer.cli.share.kit.setup_home import set_up_home
 from meshinfer.system.kit.contents import KitSource
+from meshinfer.system.terminal import use_any_encoding
 
 
 def main(step: str, place: str, scratch: str, subject: str, *options: str) -> None:

@@ -181,7 +181,7 @@ def test_states_windows_and_snapshots_stay_within_the_counted_memory(tmp_path: P
     while first.has_work:
         first.turn()
     assert len(origin.ended) == len(lengths)
-    node = node_card("node", computes_float32=True, keeps_weights=True, kv_formats=True)
+    node = node_card("node", computes_float32=True, keeps_weights=True)
     memory = seat_memory(card, placement, 0, node, 128)
     counted, sessions = memory.cache_bytes + memory.activation_bytes, stepper.sessions
     assert 0.75 * counted < mx.get_peak_memory() - before <= 1.03 * counted
