@@ -122,7 +122,7 @@ def make_app(
     budget = RequestBudget(settings.api_body_limit_bytes)
     polled = [*HealthApi(backend, metrics).routes(), *FailoverApi(backend, tokens).routes()]
     routes = [
-        *InferenceApi(backend, settings, metrics, recent, library, budget).routes(),
+        *InferenceApi(backend, settings, metrics, recent, library or TextLibrary(), budget).routes(),
         *BatchesApi(backend, backend.batches).routes(),
         *ModelsApi(backend, int(time.time())).routes(),
         *OllamaModelsApi(backend, settings, int(time.time())).routes(),

@@ -87,17 +87,17 @@ class InferenceApi:
         backend: Backend,
         settings: Settings,
         metrics: Metrics,
-        recent: RecentRequests | None = None,
-        library: TextLibrary | None = None,
-        budget: RequestBudget | None = None,
+        recent: RecentRequests,
+        library: TextLibrary,
+        budget: RequestBudget,
     ) -> None:
         """Create the endpoints. `recent` records the requests for `GET /events`."""
         self._backend, self._settings, self._metrics = backend, settings, metrics
-        self._library = library or TextLibrary()
+        self._library = library
         self._in_flight = InFlight(settings.request_queue_limit, recent)
         self._requests = backend.detached
         self._responses = ResponsesApi(StoredResponses(self._requests))
-        self._embeddings = EmbeddingsApi(backend, settings, metrics, recent or RecentRequests(), self._library)
+        self._embeddings = EmbeddingsApi(backend, settings, metrics, recent, self._library)
         self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
         files = UploadedFiles(backend.batches)
         self._documents = DocumentReader(files.named_content, files.name_and_size)

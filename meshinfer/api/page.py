@@ -89,7 +89,7 @@ class _File:
 class PageApi(Endpoints):
     """Serves the web UI and its files. At `/`, clients other than browsers receive Ollama's plain-text greeting."""
 
-    def __init__(self, backend: Backend | None = None) -> None:
+    def __init__(self, backend: Backend) -> None:
         """Read the page's files. `backend` shows whether the mesh has clients' keys, whose pages may fail over."""
         self._backend = backend
         self._files = {
@@ -137,7 +137,7 @@ class PageApi(Endpoints):
         with that key without being reloaded.
         """
         is_owner = request.scope.get("state", {}).get("role") is ApiRole.OWNER
-        return not is_owner or bool(self._backend and valid_keys(self._backend.registry.records))
+        return not is_owner or bool(valid_keys(self._backend.registry.records))
 
     def _document(self, request: Request, name: str) -> Response:
         if "vendor/preact.js" not in self._files:  # the git clone was updated without re-running the installer

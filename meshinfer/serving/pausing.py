@@ -64,8 +64,8 @@ class Pausing:
         self,
         this_node: ThisNode,
         cache: CacheControl,
-        responses: ReplicatedRequests | None = None,
-        batches: ReplicatedRequests | None = None,
+        responses: ReplicatedRequests,
+        batches: ReplicatedRequests,
     ) -> None:
         self._node, self._cache, self._responses, self._batches = this_node, cache, responses, batches
         self._path = this_node.settings.home / FILE_NAME
@@ -208,7 +208,7 @@ class Pausing:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._until_free)
-            for each in filter(None, (self._responses, self._batches)):
+            for each in (self._responses, self._batches):
                 nursery.start_soon(depart, each)
         if only_copies := sum(counts):
             log.warning("no other laptop has taken %d files, batches or stored responses, which stay here", only_copies)

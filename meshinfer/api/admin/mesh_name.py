@@ -53,8 +53,8 @@ class _NameBody(Strict):
 class MeshNameApi(Endpoints):
     """GET, PUT and DELETE /name."""
 
-    def __init__(self, backend: Backend, settings: Settings | None = None) -> None:
-        self._backend, self._settings = backend, settings or Settings()
+    def __init__(self, backend: Backend, settings: Settings) -> None:
+        self._backend, self._settings = backend, settings
 
     @route("GET", "/name", answer=NameAnswer)
     async def _show(self, request: Request) -> Response:

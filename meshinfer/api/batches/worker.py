@@ -27,10 +27,8 @@ log = logging.getLogger(__name__)
 class BatchWorker:
     """Implements `serving.detached.requests.JournalWorker`. `app` has the inference routes, without the guard."""
 
-    def __init__(
-        self, backend: Backend, requests: DetachedRequests, app: ASGIApp, recent: RecentRequests | None = None
-    ) -> None:
-        self._recent = recent or RecentRequests()
+    def __init__(self, backend: Backend, requests: DetachedRequests, app: ASGIApp, recent: RecentRequests) -> None:
+        self._recent = recent
         self._backend, self._requests, self._app = backend, requests, app
         self._in_flight = trio.Semaphore(LINES_AT_ONCE + 8)
         """Shared by all batches in turn, and below the default of `request_queue_limit`."""

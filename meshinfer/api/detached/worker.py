@@ -64,9 +64,9 @@ class DetachedWorker:
         in_flight: InFlight,
         context: RequestContext,
         make: Callable[..., DetachedGeneration],
-        budget: RequestBudget | None = None,
+        budget: RequestBudget,
     ) -> None:
-        self._budget = budget or RequestBudget()
+        self._budget = budget
         self._responses, self._in_flight, self._context, self._make = responses, in_flight, context, make
 
     def generation(self, order: RequestOrder, body: Mapping[str, Any], request: GenerationInput) -> DetachedGeneration:

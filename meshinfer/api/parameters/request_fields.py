@@ -148,14 +148,14 @@ def _nearest(name: str, known: tuple[str, ...]) -> str | None:
     return next(iter(get_close_matches(name, known, n=1, cutoff=0.85)), None)
 
 
-def model_id_of(name: str, held: Collection[str] = ()) -> ModelId:
+def model_id_of(name: str) -> ModelId:
     """The id of a model by the name that a client sends.
 
     Raises:
         UnknownModel: `name` is not a valid model name.
     """
     try:
-        return parse_model_name(name, held)
+        return parse_model_name(name)
     except BadInput as error:
         do = "GET /v1/models lists all models, as does `meshinfer list`"
         raise UnknownModel(error.what, expected=error.expected, do=do) from None

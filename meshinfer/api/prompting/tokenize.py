@@ -90,11 +90,9 @@ _Parsed = TypeVar("_Parsed", bound=_Body)
 class TokenisingApi(Endpoints):
     """Converts between text and tokens. The model need not be loaded."""
 
-    def __init__(
-        self, backend: Backend, settings: Settings, library: TextLibrary, documents: DocumentReader | None = None
-    ) -> None:
+    def __init__(self, backend: Backend, settings: Settings, library: TextLibrary, documents: DocumentReader) -> None:
         self._backend, self._settings, self._library = backend, settings, library
-        self._documents = documents or DocumentReader()
+        self._documents = documents
 
     @route("POST", "/tokenize", body=_TokenizeBody, answer=_Tokens)
     async def _tokenize(self, request: Request) -> Response:

@@ -191,12 +191,10 @@ class _SignInBody(TypedDict, total=False):
 class SignInApi(Endpoints):
     """The routes with which a browser signs in and out."""
 
-    def __init__(
-        self, settings: Settings, registry: ModelRegistry | None = None, signers: CookieSigners | None = None
-    ) -> None:
-        self._registry = registry or ModelRegistry()
+    def __init__(self, settings: Settings, registry: ModelRegistry, signers: CookieSigners) -> None:
+        self._registry = registry
         self._key = settings.api_key.encode()
-        self._signers = signers or CookieSigners(settings, self._registry)
+        self._signers = signers
 
     @route("POST", SIGN_IN_PATH, body=_SignInBody, status=204, media_types=())
     async def _sign_in(self, request: Request) -> Response:

@@ -73,11 +73,11 @@ class Demand:
         this_node: ThisNode,
         planner: PlannerClient,
         own_sessions: Callable[[Instance], int],
-        running_sessions: Callable[[Instance], int] | None = None,
+        running_sessions: Callable[[Instance], int],
     ) -> None:
         self._this_node = this_node
         self._planner = planner
-        self._own_sessions, self._running_sessions = own_sessions, running_sessions or own_sessions
+        self._own_sessions, self._running_sessions = own_sessions, running_sessions
         self._queue_since: dict[InstanceId, float] = {}
         self._keep_alive = KeepAlive(this_node, self._idle_seconds, planner.load_records)
         self._retry_at: dict[ModelId, float] = {}

@@ -21,7 +21,6 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import SETTLE_SECONDS
 from meshinfer.serving.placement.load_records import LoadRecords
-from meshinfer.serving.records.registry import ModelRegistry
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import KEEP_LOADED, STAYS_LOADED, KeepLoaded
@@ -36,11 +35,9 @@ _FOREVER_SECONDS = 1e18
 class KeepAlive:
     """The keep-alive times of instances. `idle_seconds` returns a negative time for an instance that is busy."""
 
-    def __init__(
-        self, this_node: ThisNode, idle_seconds: Callable[[Instance], float], records: LoadRecords | None = None
-    ) -> None:
+    def __init__(self, this_node: ThisNode, idle_seconds: Callable[[Instance], float], records: LoadRecords) -> None:
         self._this_node, self._idle_seconds = this_node, idle_seconds
-        self._records = records or LoadRecords(this_node, ModelRegistry())
+        self._records = records
         self._asked: dict[InstanceId, tuple[float, float]] = {}
         """For each instance, the keep-alive in seconds that a client last requested, and the time of that request."""
         self._asked_at_ms: dict[InstanceId, int] = {}

@@ -57,9 +57,9 @@ class VoluntaryMoves:
         self,
         this_node: ThisNode,
         planner: PlannerService,
-        disks: DiskFailovers | None = None,
-        chosen: ChosenReturns | None = None,
-        speed: SlowPlacements | None = None,
+        disks: DiskFailovers,
+        chosen: ChosenReturns,
+        speed: SlowPlacements,
     ) -> None:
         self._node, self._planner = this_node, planner
         self._disks, self._chosen, self._speed = disks, chosen, speed
@@ -71,10 +71,8 @@ class VoluntaryMoves:
         self._moving: dict[InstanceId, MoveKind] = {}
         self._is_exchanging = False
         self._sleep = trio.CancelScope()
-        if disks:
-            disks.backoffs = self._backoffs
-        if chosen:
-            chosen.backoffs, chosen.choices.on_change = self._backoffs, self._wake
+        disks.backoffs = self._backoffs
+        chosen.backoffs, chosen.choices.on_change = self._backoffs, self._wake
 
     async def run(self) -> None:
         """Move instances and exchange users' choices until cancelled."""
@@ -85,15 +83,14 @@ class VoluntaryMoves:
                 deadline = min(self._start_exchange(tasks, now), self._start_moves(tasks, instances, now))
                 with trio.move_on_at(deadline) as self._sleep:
                     await watch.changed()
-                    if self._speed:
-                        self._speed.look_soon()
+                    self._speed.look_soon()
 
     def _wake(self) -> None:
         self._sleep.cancel()
 
     def _start_exchange(self, tasks: trio.Nursery, now: float) -> float:
         """Send the choices to the nodes that lack them, if that is due. Returns when to check again."""
-        if self._chosen is None or self._is_exchanging:
+        if self._is_exchanging:
             return math.inf
         choices = self._chosen.choices
 
@@ -111,13 +108,12 @@ class VoluntaryMoves:
     def _start_moves(self, tasks: trio.Nursery, instances: tuple[Instance, ...], now: float) -> float:
         """Start a task for each move that is due. Returns when the next one is due."""
         self._forget_unloaded(instances, now)
-        if self._speed:
-            self._speed.observe(instances)
+        self._speed.observe(instances)
         deadline = math.inf
         for instance in instances:
             key, reasons = instance.instance_id, self._reasons(instance)
             backoff = self._observed(instance, reasons, now)
-            is_wanted = self._disks if instance.placement.stands_in_for else reasons != MoveReasons()
+            is_wanted = instance.placement.stands_in_for or reasons != MoveReasons()
             if key in self._busy or not is_wanted:
                 continue
             move = next_move(instance, reasons, self._view(), backoff, now)
@@ -139,14 +135,14 @@ class VoluntaryMoves:
                 self._choices.pop(key, None)
 
     def _reasons(self, instance: Instance) -> MoveReasons:
-        reasons = self._chosen.reasons(instance) if self._chosen else MoveReasons()
-        return reasons._replace(speed_at=self._speed.look_at(instance)) if self._speed else reasons
+        reasons = self._chosen.reasons(instance)
+        return reasons._replace(speed_at=self._speed.look_at(instance))
 
     def _observed(self, instance: Instance, reasons: MoveReasons, now: float) -> MoveBackoff:
         """Update the instance's back-off. Every node does that, for its status reports."""
         key, placement = instance.instance_id, instance.placement
         is_on_disk = placement.stands_in_for is not None
-        choice = self._chosen.choices.latest.get(placement.model_id) if self._chosen else None
+        choice = self._chosen.choices.latest.get(placement.model_id)
         if self._choices.setdefault(key, choice) != choice:
             # A new choice and its placement arrive in any order. The time between them is no displacement.
             self._choices[key], self._backoffs[key] = choice, MoveBackoff(is_away=True, is_on_disk=is_on_disk)
@@ -194,13 +190,13 @@ class VoluntaryMoves:
 
     async def _search(self, instance: Instance, move: NextMove, backoff: MoveBackoff) -> MoveProposal | None:
         if move.kind == "speed":
-            return await self._speed.proposal(instance, backoff) if self._speed else None
+            return await self._speed.proposal(instance, backoff)
         # Go from the disk straight to the chosen placement, which saves a second move. Once that has failed, leaving
         # the disk matters more.
         tries_chosen = move.kind == "chosen" or not backoff.failed_loads
-        if self._chosen and tries_chosen and (proposal := await self._chosen.proposal(instance, move.nodes)):
+        if tries_chosen and (proposal := await self._chosen.proposal(instance, move.nodes)):
             return proposal
-        return await self._disks.proposal(instance, move.nodes) if self._disks and move.kind == "disk" else None
+        return await self._disks.proposal(instance, move.nodes) if move.kind == "disk" else None
 
     async def _move(self, instance: Instance, move: NextMove, proposal: MoveProposal, backoff: MoveBackoff) -> None:
         proposal.on_start()

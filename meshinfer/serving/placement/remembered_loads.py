@@ -40,7 +40,6 @@ from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.placement.eviction import MemoryInUse
 from meshinfer.serving.placement.failed_runners import MOST_FAILED_LOADS
 from meshinfer.serving.placement.load_records import LoadRecords
-from meshinfer.serving.records.registry import ModelRegistry
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.wire.messages import Deletion, Place
@@ -73,9 +72,9 @@ class _Stamped:
 class RememberedLoads:
     """Remembers the models that a user has loaded through this node. `run` loads them again after a restart."""
 
-    def __init__(self, this_node: ThisNode, records: LoadRecords | None = None) -> None:
+    def __init__(self, this_node: ThisNode, records: LoadRecords) -> None:
         self._this_node = this_node
-        self._records = records or LoadRecords(this_node, ModelRegistry())
+        self._records = records
         self._path = this_node.settings.home / FILE_NAME
         stored = self._read(self._path)
         self._loads = {request.model_id: request for request, _ in stored}

@@ -18,7 +18,7 @@ from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.transport.mesh_key import MeshKey, key_of, store_roster
-from meshinfer.wire.codec import encode
+from meshinfer.wire.codec import PROTOCOL_VERSION, encode
 from meshinfer.wire.messages import VIEW_DIGESTS
 from meshinfer.wire.roster import ROSTER, RosterEntry
 from meshinfer.wire.warning_topics import WarningTopic
@@ -96,6 +96,27 @@ async def test_a_response_outlasts_the_removal_of_its_node(autojump_clock) -> No
         assert all(each.node_id != removed.node_id for each in origin.mesh.members())
         assert removed.block_store.size_bytes == 0
         assert not removed.serving.this_node.is_draining, "it serves its owner alone"
+
+
+async def test_a_laptop_of_another_protocol_is_away_until_its_update_applies_a_removal(autojump_clock) -> None:
+    async with mesh_of(3) as cluster:
+        first, waiting, removed = cluster.nodes
+        cluster.keeps_addresses = True  # in place of discovery
+        cluster.kill(first)
+        cluster.network.protocols[first.node_id] = PROTOCOL_VERSION + 1
+        first = await cluster.restart(first)
+        await cluster.until(lambda: waiting.node_id in first.roster.of_other_protocols)
+        await remove(first, removed)
+        await trio.sleep(30)
+        assert (first.sees(), waiting.sees()) == ({first.node_id}, {waiting.node_id, removed.node_id})
+        assert waiting.roster.of_other_protocols == {first.node_id}
+        assert not any(each.serving.this_node.own_card().warning for each in (first, waiting))
+
+        cluster.kill(waiting)
+        cluster.network.protocols[waiting.node_id] = PROTOCOL_VERSION + 1
+        waiting = await cluster.restart(waiting)
+        await assert_one_mesh(cluster, (first, waiting), [removed])
+        assert not first.roster.of_other_protocols | waiting.roster.of_other_protocols
 
 
 async def test_a_member_catches_up_with_a_laptop_that_joined_during_its_absence(autojump_clock) -> None:
