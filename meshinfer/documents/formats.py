@@ -6,7 +6,7 @@ import binascii
 import re
 from urllib.parse import unquote_to_bytes
 
-from meshinfer.base.decoding import is_binary, wide_encoding
+from meshinfer.base.decoding import narrowed
 from meshinfer.base.errors import BadInput
 
 _SIGNATURES = {
@@ -14,6 +14,9 @@ _SIGNATURES = {
     "pdf": (b"%PDF-", b"\xef\xbb\xbf%PDF-"),
     "tiff": (b"II*\0", b"MM\0*"),
 }
+_BINARY_STARTS = (b"%PDF-", b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"\x7fELF", b"PAR1\x15", b"\x89PNG", b"\xff\xd8\xff")  # fmt: skip
+_CONTROL = re.compile(rb"[\x00-\x06\x10-\x19\x1c\x1d]")
+"""Control characters that neither terminals nor text formats use."""
 _IMAGE = re.compile(
     rb"\x89PNG|\xff\xd8\xff|GIF8[79]a|RIFF....WEBP|....ftyp(he[iv]|m[is]f1|avi[fs])|BM....\0\0\0\0", re.DOTALL
 )
@@ -22,7 +25,7 @@ _TEMPLATE = re.compile(r"\{[%{]|<[%]|<\?php")
 _SCRIPTS = re.compile(r"<(script|style|pre|code|textarea)\b.*?(</\1\s*>|\Z)|<!--.*?(-->|\Z)", re.IGNORECASE | re.DOTALL)
 """Scripts, styles, code and comments: the parts in which even a rendered page may contain template syntax."""
 _OUTLOOK = "__substg1.0_".encode("utf-16-le")
-_HEADERS = re.compile(r"(?:ï»¿)?\s*(?:\d+ *\n|From .*\n)?((?:[!-9;-~]+:.*\n(?:[ \t].*\n)*)+)")
+_HEADERS = re.compile(r"\s*(?:\d+ *\n|From .*\n)?((?:[!-9;-~]+:.*\n(?:[ \t].*\n)*)+)")
 """Matches a message's headers, optionally after the `From ` line of an mbox or the length line of an `.emlx` file."""
 _PATCH = re.compile(r"From [0-9a-f]{40,64} Mon Sep 17")
 """The start of `git format-patch`, whose output is a mailbox."""
@@ -67,7 +70,8 @@ def format_of(file: bytes, name: str) -> str:
     for found, signatures in _SIGNATURES.items():
         if head.startswith(signatures):
             return found
-    if extension != "pdf" and (wrapper := _mime_format(file, extension)):
+    start = narrowed(file[:_HEADER_BYTES]).decode("latin-1")
+    if extension != "pdf" and (wrapper := _mime_format(start, extension)):
         return wrapper
     if b"%PDF-" in head[:1024] and (
         extension == "pdf" or is_binary(file)
@@ -77,7 +81,7 @@ def format_of(file: bytes, name: str) -> str:
         return "image"
     if is_binary(file):
         return "binary"
-    start = head.decode(wide_encoding(file) or "latin-1", errors="replace")
+    start = start[: len(head)]
     if extension in ("html", "htm", "xhtml"):
         return "template" if _TEMPLATE.search(_SCRIPTS.sub("", start)) else "html"
     if extension == "ipynb" or (not extension and re.match(r'\s*\{\s*"cells":', start)):
@@ -86,9 +90,17 @@ def format_of(file: bytes, name: str) -> str:
     return "html" if extension in ("xls", "doc") and _HTML.search(start) else "text"
 
 
-def _mime_format(file: bytes, extension: str) -> str:
+def is_binary(content: bytes) -> bool:
+    """Whether `content`, or the start of it, is not text. Logs with a terminal's control characters are text."""
+    if content.startswith(_BINARY_STARTS):
+        return True
+    head = narrowed(content[:8192])
+    controls = len(_CONTROL.findall(head))
+    return b"\0" in head or (controls > 2 and 50 * controls > len(head))  # compressed data has 7 %
+
+
+def _mime_format(start: str, extension: str) -> str:
     """Return `mail`, `mhtml`, or "" for neither. A file without an e-mail extension must have MIME headers to count."""
-    start = file[:_HEADER_BYTES].decode(wide_encoding(file) or "latin-1", errors="replace")
     if not (headers := _HEADERS.match(start)) or _PATCH.match(start):
         return ""
     names = set(re.findall(r"(?m)^([\w-]+):", headers[1].lower()))

@@ -9,7 +9,6 @@ import io
 import re
 import zipfile
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from lxml import etree  # pyright: ignore[reportAttributeAccessIssue] - lxml has no types
@@ -95,10 +94,9 @@ def with_simple_chapters(archive: zipfile.ZipFile, name: str) -> bytes:
 
 def _parsed(file: bytes) -> tuple[Element | None, str]:
     """Parse a page. Returns its root, or None if it is empty, and its encoding if that had to be guessed."""
-    source, guess = decode_with_guess(file)
-    if guess and (declared := _CHARSET.search(file, 0, 4096)):
-        with suppress(LookupError, ValueError):  # browsers read Latin-1 as Windows-1252
-            source, guess = file.decode(re.sub("(?i)^iso-8859-1$", "cp1252", declared[1].decode())), ""
+    declared = found[1].decode().lower() if (found := _CHARSET.search(file, 0, 4096)) else ""
+    # Browsers read Latin-1 as Windows-1252.
+    source, guess = decode_with_guess(file, "cp1252" if declared == "iso-8859-1" else declared)
     source = _SELF_CLOSED.sub(r"<\1\2></\1>", _CONTROLS.sub(" ", source))
     source = re.sub(r"(?i)</(body|html)\s*>", "", source)  # browsers also show the content after these closing tags
     parser = etree.HTMLParser(encoding="utf-8", remove_comments=True, remove_pis=True, no_network=True, huge_tree=True)

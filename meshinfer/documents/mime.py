@@ -13,7 +13,7 @@ from email.message import Message
 from functools import partial
 from typing import Any, cast
 
-from meshinfer.base.decoding import decode_with_guess, guess_notice, wide_encoding
+from meshinfer.base.decoding import decode_with_guess, guess_notice, narrowed
 from meshinfer.documents.document import Extracted
 from meshinfer.documents.html import read_html
 from meshinfer.documents.mail import HEADERS, SavedMail
@@ -42,7 +42,7 @@ _SUPERSETS = {
 
 def mails_in(file: bytes, name: str) -> list[Callable[[], SavedMail]]:
     """Return a function that parses each message: one for an `.eml` or `.emlx` file, several for a mailbox."""
-    file = _narrow(file)
+    file = narrowed(file).lstrip()
     if length := _APPLE_LENGTH.match(file):
         file = file[length.end() : length.end() + int(length[1])]
     if not _SEPARATOR.match(file):
@@ -61,7 +61,7 @@ def read_saved_page(file: bytes, name: str) -> Extracted:
             each.get("WebResourceURL", ""): each["WebResourceData"] for each in archive.get("WebSubresources", ())
         }
     else:
-        parts = [*_parsed(_narrow(file)).walk()]
+        parts = [*_parsed(narrowed(file).lstrip()).walk()]
         pages = [(_content(each), each.get_content_charset()) for each in parts if each.get_content_subtype() == "html"]
         sheets = (each for each in parts if each.get_content_subtype() == "css")
         others = {"".join(str(each["content-location"]).split()): _content(each) for each in sheets}
@@ -74,26 +74,31 @@ def read_saved_page(file: bytes, name: str) -> Extracted:
         found = (content for address, content in others.items() if address.endswith(target.lstrip("./")))
         return next(found, b"").decode(errors="replace") if target else ""
 
-    texts = (read_html(_declared(page, charset), name, linked).text for page, charset in pages)
+    texts = (read_html(_as_utf8(page, charset), name, linked).text for page, charset in pages)
     notice = f"The model sees the text of {name}, without its markup and pictures."
     return Extracted("\n\n".join(text.strip("\n") for text in texts if text.strip()), notices=(notice,))
 
 
 def body_text(content: bytes, charset: str | None, name: str, notices: list[str], *, is_html: bool) -> str:
     """Decode the body of a message. If its declared `charset` is missing or wrong, a notice names the guess."""
-    content = _declared(content, charset)
     if is_html:
-        return read_html(content, name).text
-    text, guess = decode_with_guess(content)
+        return read_html(_as_utf8(content, charset), name).text
+    text, guess = _decoded(content, charset)
     notices += [guess_notice(name, guess)] * bool(guess)
-    return text
+    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _declared(content: bytes, charset: str | None) -> bytes:
-    """Convert `content` from `charset` to UTF-8. It is returned unchanged if it is not valid in `charset`."""
+def _decoded(content: bytes, charset: str | None) -> tuple[str, str]:
+    """Like `decode_with_guess`, but a declared `charset` comes first: ISO-2022-JP looks like ASCII."""
     with suppress(LookupError, ValueError):
-        return content.decode(_SUPERSETS.get((charset or "").lower(), charset or "utf-8")).encode()
-    return content
+        return content.decode(_SUPERSETS.get((charset or "").lower(), charset or "utf-8")), ""
+    return decode_with_guess(content)
+
+
+def _as_utf8(content: bytes, charset: str | None) -> bytes:
+    """Convert `content` from `charset`. If it is not valid in `charset`, it stays, so that its reader makes the guess."""
+    text, guess = _decoded(content, charset)
+    return content if guess else text.encode(errors="replace")
 
 
 def _archived_pages(archive: dict[str, Any]) -> Iterator[tuple[bytes, str | None]]:
@@ -101,15 +106,6 @@ def _archived_pages(archive: dict[str, Any]) -> Iterator[tuple[bytes, str | None
         yield page["WebResourceData"], page.get("WebResourceTextEncodingName")
     for frame in archive.get("WebSubframeArchives", ()):
         yield from _archived_pages(frame)
-
-
-def _narrow(file: bytes) -> bytes:
-    """Convert UTF-16 or UTF-32 to UTF-8, and strip the byte order mark and leading white space.
-
-    A message can be in UTF-16 because PowerShell writes redirected output in it.
-    """
-    codec = wide_encoding(file)
-    return (file.decode(codec, errors="replace").encode() if codec else file).removeprefix(b"\xef\xbb\xbf").lstrip()
 
 
 def _parsed(file: bytes) -> Message:
@@ -130,7 +126,7 @@ def _mail(message: Message, name: str) -> SavedMail:
 
 def _header(raw: str) -> str:
     """Decode a header's encoded words, and the bytes that older programs wrote without declaring their encoding."""
-    text = decode_with_guess(raw.encode(errors="surrogateescape"))[0]
+    text = _decoded(raw.encode(errors="surrogateescape"), "utf-8")[0]
     return str(_POLICY.header_factory("subject", " ".join(text.split())))
 
 
@@ -159,7 +155,7 @@ def _add_part(mail: SavedMail, part: Message, name: str) -> None:
         text = body_text(_content(part), charset, name, mail.notices, is_html=is_html)
         mail.bodies.append(_unflowed(text, part))
     elif subtype not in _SIGNATURES:
-        content = _declared(_content(part), part.get_content_charset()) if kind == "text" else _content(part)
+        content = _as_utf8(_content(part), part.get_content_charset()) if kind == "text" else _content(part)
         mail.attachments.append((filename or "page.html" * (subtype == "html"), content))
 
 

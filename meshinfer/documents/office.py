@@ -16,7 +16,7 @@ from functools import partial
 
 import anydoc
 
-from meshinfer.base.decoding import decode_with_guess, is_binary
+from meshinfer.base.decoding import decode_with_guess
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes
 from meshinfer.documents.conversion import anydoc_format, converted, raw_markdown
@@ -30,6 +30,7 @@ from meshinfer.documents.document import (
     too_large,
 )
 from meshinfer.documents.excel import excel_sheets
+from meshinfer.documents.formats import is_binary
 from meshinfer.documents.html import read_html, with_simple_chapters
 from meshinfer.documents.marks import finished, finished_slides
 from meshinfer.documents.mime import read_saved_page

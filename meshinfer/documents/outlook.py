@@ -13,7 +13,7 @@ from typing import Any
 import compressed_rtf
 import olefile
 
-from meshinfer.base.decoding import decode_text
+from meshinfer.base.decoding import decode_with_guess, guess_notice
 from meshinfer.base.errors import BadInput
 from meshinfer.documents.mail import SavedMail
 from meshinfer.documents.mime import body_text
@@ -26,17 +26,12 @@ _SENDER_NAME, _SENDER_EMAIL_ADDRESS, _SENDER_SMTP_ADDRESS = 0x0C1A, 0x0C1F, 0x5D
 _DISPLAY_NAME, _EMAIL_ADDRESS, _SMTP_ADDRESS, _RECIPIENT_TYPE = 0x3001, 0x3003, 0x39FE, 0x0C15
 _BODY, _RTF_COMPRESSED, _HTML = 0x1000, 0x1009, 0x1013
 _ATTACH_DATA, _ATTACH_FILENAME, _ATTACH_LONG_FILENAME = 0x3701, 0x3704, 0x3707
-_INTERNET_CODEPAGE, _MESSAGE_CODEPAGE, _MESSAGE_LOCALE_ID = 0x3FDE, 0x3FFD, 0x3FF1
+_INTERNET_CODEPAGE, _MESSAGE_CODEPAGE = 0x3FDE, 0x3FFD
 _UNICODE, _STRING8, _BINARY, _OBJECT = 0x001F, 0x001E, 0x0102, 0x000D
 
 _RECIPIENTS = {1: "To", 2: "Cc", 3: "Bcc"}
 _CODECS = {20866: "koi8-r", 21866: "koi8-u", 50220: "iso2022_jp", 51932: "euc_jp", 54936: "gb18030", 65001: "utf-8"}
 """Python's codecs for the code pages whose name is not simply `cp` and the number. ISO 8859 is handled separately."""
-_WESTERN_LANGUAGES = (0x06, 0x07, 0x0A, 0x0B, 0x0C, 0x10, 0x13, 0x14, 0x16, 0x1D)
-"""Language ids whose locales use Windows-1252, an encoding that detection gets wrong for short texts.
-
-English is left out, because it is used in all countries and so implies no encoding.
-"""
 _TOP_HEADER_BYTES, _EMBEDDED_HEADER_BYTES, _PART_HEADER_BYTES = 32, 24, 8
 """The header size of the fixed-length property stream: in the main message, an embedded one, and other storages."""
 _EPOCH = datetime(1601, 1, 1, tzinfo=UTC)
@@ -45,7 +40,9 @@ _EPOCH = datetime(1601, 1, 1, tzinfo=UTC)
 class _Storage:
     """The properties of a message, a recipient or an attachment."""
 
-    def __init__(self, file: Any, entry: Any, path: list[str], header_bytes: int, codec: str = "") -> None:
+    def __init__(
+        self, file: Any, entry: Any, path: list[str], header_bytes: int, parent: _Storage | None = None
+    ) -> None:
         self._file, self._path = file, path
         self._entries: dict[str, Any] = {each.name.lower(): each for each in entry.kids}
         table = self._stream("__properties_version1.0")[header_bytes:]
@@ -53,8 +50,9 @@ class _Storage:
         self.numbers: dict[int, int] = {
             key: value if kind == 0x40 else value & 0xFFFFFFFF for kind, key, _, value in rows
         }
-        is_western = self.numbers.get(_MESSAGE_LOCALE_ID, 0) & 0x3FF in _WESTERN_LANGUAGES
-        self.codec = _codec(self.numbers.get(_MESSAGE_CODEPAGE)) or "cp1252" * is_western or codec
+        self.codec: str = _codec(self.numbers.get(_MESSAGE_CODEPAGE)) or (parent.codec if parent else "")
+        self.guesses: list[str] = parent.guesses if parent else []
+        """The encodings that were guessed for the file's texts."""
 
     def data(self, key: int, kind: int = _BINARY) -> bytes:
         return self._stream(f"__substg1.0_{key:04x}{kind:04x}")
@@ -62,16 +60,13 @@ class _Storage:
     def text(self, key: int) -> str:
         if wide := self.data(key, _UNICODE):
             return wide.decode("utf-16-le", errors="replace").rstrip("\0")
-        narrow = self.data(key, _STRING8).rstrip(b"\0")
-        # Try UTF-8 first, because text in a legacy code page is hardly ever valid UTF-8.
-        for codec in ("utf-8", self.codec):
-            with suppress(LookupError, ValueError):
-                return narrow.decode(codec)
-        return decode_text(narrow)
+        text, guess = decode_with_guess(self.data(key, _STRING8).rstrip(b"\0"), self.codec)
+        self.guesses += [guess] * bool(guess)
+        return text
 
     def children(self, prefix: str, header_bytes: int = _PART_HEADER_BYTES) -> list[_Storage]:
         found = (entry for name, entry in sorted(self._entries.items()) if name.startswith(prefix))
-        return [_Storage(self._file, each, [*self._path, each.name], header_bytes, self.codec) for each in found]
+        return [_Storage(self._file, each, [*self._path, each.name], header_bytes, self) for each in found]
 
     def _stream(self, name: str) -> bytes:
         entry = self._entries.get(name)
@@ -106,6 +101,7 @@ def _mail(message: _Storage, name: str) -> SavedMail:
             mail.attachments.append((label, content))
         else:
             mail.notices.append(f"The model does not see the embedded or linked object {label!r} in {name}.")
+    mail.notices += (guess_notice(name, each) for each in message.guesses[:1])
     return mail
 
 

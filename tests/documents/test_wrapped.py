@@ -104,6 +104,12 @@ def test_outlook_s_message_has_its_recipients_and_attachments():
     ]
 
 
+def test_outlook_s_guessed_code_page_is_named():
+    found = read(outlook_message({"1000001E": "Очень хороший товар".encode("cp1251")}), "a.msg")
+    assert found.text == "Очень хороший товар"
+    assert ["guessed as Windows-1251" in each for each in found.notices] == [True]
+
+
 def test_a_page_in_one_file_is_its_text():
     page = mail("<p>Geöffnet bis sechs.</p>", subtype="html", cte="quoted-printable")
     page.add_related(b"\x89PNG", "image", "png")

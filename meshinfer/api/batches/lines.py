@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +14,6 @@ from meshinfer.api.http.large_json import parse_in_steps, to_json_in_steps
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.http.validation import shown
 from meshinfer.api.openai.responses.store import RESPONSES
-from meshinfer.base.decoding import wide_encoding
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import MIB, format_bytes
 
@@ -40,8 +40,8 @@ class LineSplitter:
 
     def push(self, data: bytes, *, is_last: bool = False) -> Iterator[tuple[int, bytes]]:
         """Yield the lines that end in `data`, each with its number in the file."""
-        if self._is_first and (wide := wide_encoding(data[:64])):  # PowerShell writes files in UTF-16
-            self._decoder = codecs.getincrementaldecoder(wide)("replace")
+        if self._is_first and not (codec := json.detect_encoding(data)).startswith("utf-8"):  # PowerShell writes UTF-16
+            self._decoder = codecs.getincrementaldecoder(codec)("replace")
         data = self._decoder.decode(data, is_last).encode() if self._decoder else data
         *ended, rest = (data + b"\n" if is_last else data).split(b"\n")
         self._is_first = False

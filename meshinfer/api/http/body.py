@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import math
 import re
 from typing import Any
@@ -16,7 +16,6 @@ from meshinfer.api.http.budget import account_of
 from meshinfer.api.http.key_turns import KeyTurns
 from meshinfer.api.http.large_json import MAX_VALUES, TooManyValues, parse_in_steps
 from meshinfer.api.http.validation import shown
-from meshinfer.base.decoding import wide_encoding
 from meshinfer.base.errors import BadInput, DeadlineExceeded
 from meshinfer.base.units import MIB, format_bytes
 
@@ -58,14 +57,12 @@ async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]
     data, account = await read_body(request, limit_bytes), account_of(request)
     values = min(data.count(b","), MAX_VALUES) if len(data) <= _COUNTED_BYTES else MAX_VALUES
     await account.reserve(values * _VALUE_BYTES)
-    if data.startswith(codecs.BOM_UTF8):  # Windows editors begin files with a byte order mark
-        del data[: len(codecs.BOM_UTF8)]
+    codec = json.detect_encoding(data)  # Windows editors write a byte order mark, and PowerShell writes UTF-16
     try:
-        wide = wide_encoding(bytes(data[:64]))  # PowerShell writes files in UTF-16
-        if wide or len(data) > SMALL_BYTES or values > FEW_VALUES or _SURROGATE.search(data):
+        if codec != "utf-8" or len(data) > SMALL_BYTES or values > FEW_VALUES or _SURROGATE.search(data):
             async with _large_bodies.turn(account.client_key_id):
-                if wide:
-                    data = await trio.to_thread.run_sync(_as_utf8, data, wide)
+                if codec != "utf-8":
+                    data = await trio.to_thread.run_sync(_as_utf8, data, codec)
                 value = await trio.to_thread.run_sync(parse_in_steps, data)
         else:
             # Unlike `json.loads`, pydantic's parser limits the nesting depth and can reject NaN.

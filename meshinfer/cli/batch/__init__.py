@@ -3,7 +3,7 @@
 inputs, template, schema             the files, the prompt with its placeholders, and the JSON schema
 validation                           the other options, and the name of the output
 tables, *_table                      read the rows, and write them again with results
-encodings, header, cells             a table's encoding and header, and a response as a cell
+header, cells                        a table's header, and a response as a cell
 edge_rows                            rows of units or totals
 folder                               a folder's documents, or several files, as rows
 mesh                                 the agent, its model, and the request that all rows share

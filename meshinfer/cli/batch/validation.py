@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import codecs
 import os
+import re
 from pathlib import Path
 
 import typer
 
-from meshinfer.base.decoding import decode_text, decode_with_guess, guess_notice
+from meshinfer.base.decoding import decode_text, decode_with_guess, detect_encoding, guess_notice, narrowed
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.batch.encodings import encoding_of
 from meshinfer.cli.batch.jobs import (
     TableJob,
 )
@@ -18,6 +18,7 @@ from meshinfer.cli.batch.results import check_writable
 from meshinfer.cli.batch.tables import JSON_SUFFIXES
 from meshinfer.cli.batch.workbook_table import WORKBOOK_SUFFIXES
 from meshinfer.cli.output.terminal import warn
+from meshinfer.documents.formats import is_binary
 from meshinfer.system.file_names import typed_path
 
 _FORMATS = {**dict.fromkeys(JSON_SUFFIXES, "json"), ".csv": "csv", ".tsv": "csv", ".xlsx": "excel", ".xls": "excel"}
@@ -45,10 +46,16 @@ def checked_encoding(copy: Path, name: str, chosen: str | None) -> str:
             return codecs.lookup(chosen).name
         except LookupError as error:
             raise typer.BadParameter("expected a name such as utf-8 or cp1250", param_hint="--encoding") from error
-    encoding, example = encoding_of(copy, name)
-    if example:
-        warn(f'{name} is not UTF-8. Its encoding is guessed to be {encoding}: "{example}". --encoding sets another.')
-    return encoding
+    with copy.open("rb") as file:
+        if is_binary(narrowed(file.read(4096)).replace(b"\0", b"")):  # exports of databases can have NUL in a cell
+            raise BadInput(f"{name} is not a text file", do='save it as "CSV UTF-8" in your spreadsheet program')
+        file.seek(0)
+        found = detect_encoding(file)
+    if found.is_guess:
+        words = (word for word in re.split(r'[\s,;"]+', found.sample) if not word.isascii())
+        example = " ".join([*dict.fromkeys(words)][:4])[:60]
+        warn(f'{name} is not UTF-8. Its encoding is guessed to be {found.codec}: "{example}". --encoding sets another.')
+    return found.codec
 
 
 def checked_delimiter(given: str | None) -> str:

@@ -31,7 +31,7 @@ from typing import Annotated, Any
 
 import typer
 
-from meshinfer.base.decoding import decode_with_guess, guess_notice, is_binary
+from meshinfer.base.decoding import decode_with_guess, guess_notice
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import post_and_wait
 from meshinfer.cli.agents.agent_lookup import agent_url, embedders, meant_model, model_capabilities
@@ -71,6 +71,7 @@ from meshinfer.cli.options import (
 )
 from meshinfer.cli.output.terminal import out, print_json, warn
 from meshinfer.cli.shell_completion import runnable_models
+from meshinfer.documents.formats import format_of, is_binary
 from meshinfer.system.file_names import typed_path
 from meshinfer.system.terminal import has_input, is_terminal
 
@@ -426,8 +427,6 @@ def _brings_text() -> bool:
 
 
 def _is_plain(content: bytes) -> bool:
-    from meshinfer.documents.formats import format_of
-
     return not (image_format(content) or is_binary(content)) and format_of(content, STANDARD_INPUT) == "text"
 
 

@@ -28,8 +28,8 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from meshinfer.base.decoding import is_binary
 from meshinfer.documents.document import EXTENSIONS
+from meshinfer.documents.formats import is_binary
 from meshinfer.system.file_names import is_network_path, path_of_url
 
 ROOT = r"(?:~|\.{0,2}|[A-Za-z]:|file:)[/\\]"

@@ -18,7 +18,6 @@ from pydantic import ValidationError
 
 from meshinfer.api.naming.model_names import own_name
 from meshinfer.api.parameters.sampling_options import SYNONYMS, SamplingOptions
-from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
 from meshinfer.base.units import parse_tokens
 from meshinfer.cli.agent_client import given, post, post_and_wait
@@ -425,8 +424,8 @@ class Conversation:
             return
         path = self._saved / f"{name}.json"
         try:
-            saved = msgspec.json.decode(decode_text(path.read_bytes()), type=_Saved)
-        except (OSError, msgspec.DecodeError) as error:
+            saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
+        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
             raise BadInput(f"{path} is not a saved conversation: {error}") from error
         if not all({"role", "content"} <= each.keys() for each in saved.messages):
             raise BadInput(f"{path} has a message without a role or content")

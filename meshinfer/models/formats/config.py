@@ -5,13 +5,12 @@ The files have a size limit because they are read whole.
 
 from __future__ import annotations
 
-import codecs
 import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, cast
 
-from meshinfer.base.decoding import wide_encoding
+from meshinfer.base.decoding import narrowed
 from meshinfer.base.errors import CorruptModel
 from meshinfer.system.files import move
 
@@ -56,9 +55,7 @@ def write_json(path: Path, value: Mapping[str, Any]) -> None:
 
 def plain_text(content: bytes) -> bytes:
     """Normalise a text file to UTF-8 with LF line endings and no byte order mark, as some libraries require."""
-    if encoding := wide_encoding(content):
-        content = content.decode(encoding, errors="replace").encode()
-    content = content.removeprefix(codecs.BOM_UTF8)
+    content = narrowed(content)
     # Convert CRLF only if every line has it: in a vocabulary with LF endings, a token may end in a carriage return.
     return content.replace(b"\r\n", b"\n") if content.count(b"\r\n") == content.count(b"\n") else content
 

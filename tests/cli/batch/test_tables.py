@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import json
@@ -15,11 +14,11 @@ import pytest
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.batch.edge_rows import edge_notes
-from meshinfer.cli.batch.encodings import encoding_of
 from meshinfer.cli.batch.jobs import COPY_NAME, TableJob, new_directory, stored_jobs
 from meshinfer.cli.batch.schema import read_schema
 from meshinfer.cli.batch.tables import RowResult, RowTable, TableLayout
 from meshinfer.cli.batch.template import PromptTemplate
+from meshinfer.cli.batch.validation import checked_encoding
 
 
 def table_of(
@@ -31,7 +30,7 @@ def table_of(
     **layout: Any,
 ) -> RowTable:
     (copy := directory / COPY_NAME).write_bytes(content.encode() if isinstance(content, str) else content)
-    job = TableJob(str(directory), name, "", encoding_of(copy, name)[0], has_header, prompt, (), False, "")
+    job = TableJob(str(directory), name, "", checked_encoding(copy, name, None), has_header, prompt, (), False, "")
     return replace(job, layout=TableLayout(**layout)).table()
 
 
@@ -175,7 +174,9 @@ def test_json_lines_keep_their_text(tmp_path: Path):
     [
         ("in.csv", 'id,text\n1,a\n2,"b\n3,c\n', "quote that opens in line 3"),
         ("in.csv", 'id,text\n1,"a\n2,"b"\n3,c\n', "quote that opens in line 2"),
-        ("in.csv", codecs.BOM_UTF8 + b"text\na\n\xe4\n", "line 3 of in.csv is not valid utf-8"),
+        pytest.param(
+            "in.csv", "ä\n".encode() * 9999 + b"\xe4\n", "line 10000 of in.csv is not valid utf-8", id="mixed"
+        ),
         ("in.xlsx", b"PK\x03\x04\x14", "CSV UTF-8"),
         ("in.jsonl", '{"text": "a"}\n{"text"\n', "line 2 of in.jsonl is not JSON"),
         ("in.json", '[{"text": "a"}]', "not a JSON object"),

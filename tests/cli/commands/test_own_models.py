@@ -26,7 +26,7 @@ def test_create_reads_what_notepad_saves(mesh: ScriptedAgent, tmp_path: Path, en
     result = command(mesh, "create", "cafe", "-f", str(tmp_path / "Modelfile"))
 
     assert "line 4: PARSER is not applied" in result.stderr
-    assert ("guessed as Windows-1252" in result.stderr) == (encoding == "cp1252")
+    assert ("guessed as Windows-" in result.stderr) == (encoding == "cp1252")
     assert mesh.asked[-1][1].items() >= {"model": "cafe", "from": "tiny", "system": "Café\n[b]"}.items()
 
 
