@@ -72,9 +72,9 @@ def read_html(file: bytes, name: str, linked: Callable[[str], str] = lambda _: "
     return Extracted(text, notices=(notice, *[guess_notice(name, guess)] * bool(guess)))
 
 
-def with_simple_chapters(archive: zipfile.ZipFile, name: str) -> bytes:
+def with_simple_chapters(package: OfficePackage) -> bytes:
     """Rewrite an EPUB so that anydoc converts all the visible text of its chapters."""
-    package, roots = OfficePackage(archive), list[Element]()
+    roots: list[Element] = []
     for index in (each.get("full-path", "") for each in package.root("META-INF/container.xml").iter("{*}rootfile")):
         listing = package.root(index)
         chapters = {each.get("idref") for each in listing.iter("{*}itemref")}
@@ -88,7 +88,7 @@ def with_simple_chapters(archive: zipfile.ZipFile, name: str) -> bytes:
 
                 _simplify(root, linked, (*_KEPT, "src", "href", "id"))
                 roots.append(package.replaced(path, root))
-    _recover(roots, lambda: raw_markdown(package.saved(), name, "epub"))
+    _recover(roots, lambda: raw_markdown(package.saved(), package.name, "epub"))
     return package.saved()
 
 

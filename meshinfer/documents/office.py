@@ -18,16 +18,13 @@ import anydoc
 
 from meshinfer.base.decoding import decode_with_guess
 from meshinfer.base.errors import BadInput
-from meshinfer.base.units import format_bytes
 from meshinfer.documents.conversion import anydoc_format, converted, raw_markdown
 from meshinfer.documents.document import (
     LITTLE_CHARACTERS,
-    MAX_UNPACKED_BYTES,
     Extracted,
     damaged,
     has_document_extension,
     protected,
-    too_large,
 )
 from meshinfer.documents.excel import excel_sheets
 from meshinfer.documents.formats import is_binary
@@ -35,10 +32,11 @@ from meshinfer.documents.html import read_html, with_simple_chapters
 from meshinfer.documents.marks import finished, finished_slides
 from meshinfer.documents.mime import read_saved_page
 from meshinfer.documents.office_package import OfficePackage
-from meshinfer.documents.office_parts import left_out, main_part, with_signs, with_skipped_content, with_skipped_rtf
+from meshinfer.documents.office_parts import left_out, main_part, with_signs, with_skipped_content
 from meshinfer.documents.old_excel import read_old_excel
 from meshinfer.documents.open_sheets import open_sheets
 from meshinfer.documents.pictures import is_icon, rendered
+from meshinfer.documents.rtf import with_skipped_rtf
 from meshinfer.documents.sheets import workbook_text
 
 _COMPOUND_FILE = b"\xd0\xcf\x11\xe0"
@@ -111,11 +109,6 @@ def read_flat_office(file: bytes, name: str) -> tuple[str, Extracted]:
     return kind, replace(found, notices=found.notices or (notice,) * (b"<office:binary-data" in file))
 
 
-def markdown_of(file: bytes, name: str, kind: str | None = None) -> str:
-    """Raises BadInput if anydoc cannot convert the file."""
-    return finished(raw_markdown(file, name, kind))
-
-
 def _read(file: bytes, name: str, kind: str, depth: int) -> Extracted:
     if kind == "xls":
         return read_old_excel(file, name) or _binary_workbook(with_signs(file), name, kind, file)
@@ -124,22 +117,17 @@ def _read(file: bytes, name: str, kind: str, depth: int) -> Extracted:
     if kind == "rtf":
         found = _converted(with_skipped_rtf(file), name, [])
         return replace(found, text=_ESCAPED_LABEL.sub(r"\1", found.text))
-    archive = zipfile.ZipFile(io.BytesIO(file))
-    if sum(part.file_size for part in archive.infolist()) > MAX_UNPACKED_BYTES:
-        raise too_large(name, f"has more than {format_bytes(MAX_UNPACKED_BYTES)} when unpacked")
-    package = OfficePackage(archive)
-    if b":encryption-data" in package.read("META-INF/manifest.xml"):
-        raise protected(name)
+    package = OfficePackage(file, name)
     if kind == "epub":
-        return _converted(with_simple_chapters(archive, name), name, [])
+        return _converted(with_simple_chapters(package), name, [])
     if kind in ("xlsx", "ods"):
         return _workbook(file, package, name, kind)
-    file, further, notices = with_skipped_content(archive, name, partial(_inserted, depth=depth + 1))
+    file, further, notices = with_skipped_content(package, partial(_inserted, depth=depth + 1))
     return _converted(
         file,
         name,
         notices,
-        lambda text: [*further, *left_out(zipfile.ZipFile(io.BytesIO(file)), "\n".join([text, *further]))],
+        lambda text: [*further, *left_out(OfficePackage(file, name), "\n".join([text, *further]))],
     )
 
 

@@ -10,37 +10,48 @@ import io
 import posixpath
 import re
 import zipfile
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 from urllib.parse import unquote
 
 from lxml import etree  # pyright: ignore[reportAttributeAccessIssue] - lxml has no types
 
+from meshinfer.base.errors import BadInput
+from meshinfer.base.units import format_bytes
+from meshinfer.documents.document import MAX_UNPACKED_BYTES, protected, too_large
 from meshinfer.documents.marks import finished
 
 Element = Any
 TextSlot = tuple[Element, str]
 """A place where lxml keeps text: an element, and the name of its attribute, `text` or `tail`."""
 
-_OPTIONS: dict[str, Any] = {
-    "resolve_entities": False,
-    "no_network": True,
-    "huge_tree": True,
-    "remove_comments": True,
-    "remove_pis": True,
-}
-_PARSER = etree.XMLParser(recover=True, **_OPTIONS)
+_OPTIONS: dict[str, Any] = {"resolve_entities": False, "no_network": True, "huge_tree": True}
+_WITHOUT_COMMENTS: dict[str, Any] = {**_OPTIONS, "remove_comments": True, "remove_pis": True}
+_STRICT_PARSER = etree.XMLParser(**_OPTIONS)
+_REPAIRING_PARSER = etree.XMLParser(recover=True, **_WITHOUT_COMMENTS)
 
 
 class OfficePackage:
-    """The parts of a ZIP archive, with the changes that are made to them."""
+    """The parts of a ZIP archive. Saving it changes only the edited parts.
 
-    _compression = zipfile.ZIP_STORED
+    `is_for_user` says that the user gets the saved copy. It is then compressed, and a damaged part raises
+    XMLSyntaxError, because a repair could drop the user's cells.
 
-    def __init__(self, archive: zipfile.ZipFile) -> None:
-        self._archive = archive
-        self._names = {_key(name): name for name in archive.namelist()}
+    Raises:
+        BadInput: the file is protected, or too large. `refusal` makes the error for the latter.
+    """
+
+    def __init__(
+        self, file: bytes, name: str, *, is_for_user: bool = False, refusal: Callable[[str, str], BadInput] = too_large
+    ) -> None:
+        self.name, self._is_for_user = name, is_for_user
+        self._archive = zipfile.ZipFile(io.BytesIO(file))
+        self._names = {_key(path): path for path in self._archive.namelist()}
         self._edited: dict[str, Element] = {}
+        if sum(part.file_size for part in self._archive.infolist()) > MAX_UNPACKED_BYTES:
+            raise refusal(name, f"has more than {format_bytes(MAX_UNPACKED_BYTES)} when unpacked")
+        if re.search(rb"[<:]encryption-data", self.read("META-INF/manifest.xml")):
+            raise protected(name)
 
     def paths(self, pattern: str) -> list[str]:
         return sorted(path for path in self._names.values() if re.fullmatch(pattern, path))
@@ -56,11 +67,9 @@ class OfficePackage:
         """The root element of a part, including any edits. A part that is missing or not XML gives an empty element."""
         if _key(path) in self._edited:
             return self._edited[_key(path)]
-        root = self._parsed(self.read(path)) if self.has(path) else None
+        xml, parser = self.read(path), _STRICT_PARSER if self._is_for_user else _REPAIRING_PARSER
+        root = etree.fromstring(xml, parser) if xml.strip() else None
         return etree.Element("empty") if root is None else root
-
-    def _parsed(self, xml: bytes) -> Element | None:
-        return etree.fromstring(xml, _PARSER) if xml.strip() else None
 
     def edited(self, path: str) -> Element:
         """Like `root`, but changes to the returned element are included when the package is saved."""
@@ -76,7 +85,7 @@ class OfficePackage:
         Raises XMLSyntaxError if the part is damaged, and KeyError if it is missing.
         """
         with self._archive.open(self._names[_key(path)]) as part:
-            for _, element in etree.iterparse(part, tag=[f"{{*}}{tag}" for tag in tags], **_OPTIONS):
+            for _, element in etree.iterparse(part, tag=[f"{{*}}{tag}" for tag in tags], **_WITHOUT_COMMENTS):
                 yield element
 
     def relations(self, path: str) -> dict[str, tuple[str, str]]:
@@ -114,7 +123,8 @@ class OfficePackage:
                 else:
                     data = self._archive.read(path)
                 # OpenDocument requires an uncompressed `mimetype`.
-                archive.writestr(path, data, zipfile.ZIP_STORED if key == "mimetype" else self._compression)
+                is_compressed = self._is_for_user and key != "mimetype"
+                archive.writestr(path, data, zipfile.ZIP_DEFLATED if is_compressed else zipfile.ZIP_STORED)
         return out.getvalue()
 
 
@@ -154,6 +164,12 @@ def nested(like: Element, path: str, text: str | None = None) -> Element:
     else:
         new.text = text
     return new
+
+
+def appended(parent: Element, tag: str, attributes: dict[str, str] | None = None) -> Element:
+    """Append a new child to `parent`, and return it. A tag without a namespace gets that of the parent."""
+    name = tag if tag.startswith("{") else etree.QName(etree.QName(parent).namespace, tag)
+    return etree.SubElement(parent, name, attributes)
 
 
 def remove(element: Element) -> None:

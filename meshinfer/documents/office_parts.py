@@ -6,7 +6,6 @@ Each format's module marks the text and adds what anydoc is known to skip. `reco
 from __future__ import annotations
 
 import re
-import zipfile
 from collections.abc import Callable, Iterator
 
 from meshinfer.documents.conversion import raw_markdown
@@ -24,11 +23,8 @@ from meshinfer.documents.office_package import (
 from meshinfer.documents.open_document import amend_open_document, open_text
 from meshinfer.documents.open_elements import UNSHOWN
 from meshinfer.documents.recovery import missing_words, paragraph_of, recover
-from meshinfer.documents.rtf import with_skipped_rtf
 from meshinfer.documents.slides import amend_slides, slide_text
 from meshinfer.documents.word import amend_word, word_text
-
-__all__ = ["left_out", "main_part", "with_signs", "with_skipped_content", "with_skipped_rtf"]
 
 _UNSIGNED_RED = re.compile(rb';\[Red\](?=[^-;("\0-\x1f]*[#0][^-;("\0-\x1f]*[;"\0-\x1f])', re.IGNORECASE)
 """A number format in which only the colour shows that a value is negative."""
@@ -60,19 +56,18 @@ def main_part(package: OfficePackage) -> str:
 
 
 def with_skipped_content(
-    archive: zipfile.ZipFile, name: str, read_part: Callable[[bytes, str], Extracted] | None = None
+    package: OfficePackage, read_part: Callable[[bytes, str], Extracted]
 ) -> tuple[bytes, list[str], list[str]]:
     """The rewritten archive, further paragraphs to append to its text, and notices for the user.
 
     `read_part` converts a document that is inserted into this one, given its content and path.
     It raises ValueError if it cannot.
     """
-    package = OfficePackage(archive)
-    notices: list[str] = []
+    name, notices = package.name, list[str]()
 
     def inserted(path: str) -> str:
         try:
-            found = read_part(package.read(path), path) if read_part else None
+            found = read_part(package.read(path), path)
         except ValueError:
             found = None
         if found is None or found.pictures or found.notices:
@@ -94,9 +89,8 @@ def with_skipped_content(
     return package.saved(), [*dict.fromkeys(further)], notices
 
 
-def left_out(archive: zipfile.ZipFile, text: str) -> list[str]:
+def left_out(package: OfficePackage, text: str) -> list[str]:
     """Find the paragraphs with a word that is missing from the converted `text`. Each becomes `[other text: …]`."""
-    package = OfficePackage(archive)
     main = main_part(package)
     found: list[str] = []
     pending = [*package.listed(main, "sldId").values()] if local_name(package.root(main)) == "presentation" else [main]

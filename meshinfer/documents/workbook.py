@@ -1,7 +1,6 @@
 """A workbook's sheet as rows of displayed text, as input for a batch job. Pure.
 
 workbook_process                reads and edits workbooks in a confined process
-workbook_package                saves a copy of the ZIP archive
 workbook_xlsx, workbook_ods     add columns to a sheet
 """
 

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 
-from meshinfer.documents.office_package import Element
+from meshinfer.documents.office_package import Element, OfficePackage, appended
 from meshinfer.documents.open_elements import OFFICE, TABLE, TEXT
 from meshinfer.documents.sheets import column_index, column_name
 from meshinfer.documents.workbook import (
@@ -19,7 +19,6 @@ from meshinfer.documents.workbook import (
     CellValue,
     other_format,
 )
-from meshinfer.documents.workbook_package import WorkbookPackage, appended
 
 _STYLE, _FO = (f"{{urn:oasis:names:tc:opendocument:xmlns:{name}:1.0}}" for name in ("style", "xsl-fo-compatible"))
 _ROWS, _COLUMNS = f"{TABLE}number-rows-repeated", f"{TABLE}number-columns-repeated"
@@ -31,7 +30,7 @@ _FILTER = re.compile(r"(.*\.\$?[A-Z]+\$?(\d+):.*\.\$?)([A-Z]+)(\$?\d+)")
 class OpenWorkbook:
     """An OpenDocument workbook to which columns can be added. Raises BadInput if the package has another format."""
 
-    def __init__(self, package: WorkbookPackage) -> None:
+    def __init__(self, package: OfficePackage) -> None:
         self._package, self._root = package, package.root("content.xml")
         tables = self._root.iterfind(f"{OFFICE}body/{OFFICE}spreadsheet/{TABLE}table")
         self._tables = {each.get(f"{TABLE}name") or f"Sheet{number}": each for number, each in enumerate(tables, 1)}

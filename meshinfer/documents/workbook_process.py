@@ -6,7 +6,7 @@ import io
 import zipfile
 from dataclasses import dataclass
 from itertools import islice
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from meshinfer.base.bounds import sized
 from meshinfer.base.display import printable_line
@@ -23,6 +23,9 @@ from meshinfer.documents.workbook import (
     too_large_sheet,
 )
 from meshinfer.wire.parser_process import Parser, ParserEnded, ParserLimits, ParserTooLarge, ParserTooSlow, serve_parser
+
+if TYPE_CHECKING:
+    from meshinfer.documents.office_package import OfficePackage
 
 # ruff: noqa: PLC0415 - only the confined process loads lxml
 
@@ -85,17 +88,16 @@ class WorkbookFile:
             raise BadInput(f"{self._name} ended the process that reads workbooks", do=do) from None
 
 
-def _read(archive: zipfile.ZipFile, name: str, chosen: str) -> _Reply:
+def _read(package: OfficePackage, name: str, chosen: str) -> _Reply:
     """Read the sheet named `chosen`, or the first rows of every sheet if `chosen` is empty."""
     from meshinfer.documents.excel import excel_sheets
-    from meshinfer.documents.office_package import OfficePackage
     from meshinfer.documents.office_parts import main_part
     from meshinfer.documents.open_sheets import open_sheets
 
     def wanted(sheet_name: str) -> int:
         return MAX_ROWS * (sheet_name == chosen) if chosen else _FIRST_ROWS
 
-    main = main_part(package := OfficePackage(archive))
+    main = main_part(package)
     if not main.endswith(".xml"):
         raise other_format(name)
     found = open_sheets(package, name, wanted) if main == "content.xml" else excel_sheets(package, main, name, wanted)
@@ -112,8 +114,8 @@ def _read(archive: zipfile.ZipFile, name: str, chosen: str) -> _Reply:
 
 def main() -> None:
     from meshinfer.documents import excel, office_parts, open_sheets  # noqa: F401  # pyright: ignore[reportUnusedImport] - see `serve_parser`
+    from meshinfer.documents.office_package import OfficePackage
     from meshinfer.documents.workbook_ods import OpenWorkbook
-    from meshinfer.documents.workbook_package import WorkbookPackage
     from meshinfer.documents.workbook_xlsx import ExcelWorkbook
 
     def parse(
@@ -122,9 +124,9 @@ def main() -> None:
         if not file.startswith(b"PK"):
             raise protected(name) if "EncryptedPackage".encode("utf-16-le") in file else other_format(name)
         try:
-            package = WorkbookPackage(file, name)
+            package = OfficePackage(file, name, is_for_user=bool(added), refusal=too_large_sheet)
             if not added:
-                return _read(package.archive, name, sheet)
+                return _read(package, name, sheet)
             book = OpenWorkbook(package) if package.has("content.xml") else ExcelWorkbook(package)
             book.add_columns(sheet, width, header, added)
             return _Reply(file=package.saved())

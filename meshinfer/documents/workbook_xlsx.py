@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 
-from meshinfer.documents.office_package import Element
+from meshinfer.documents.office_package import Element, OfficePackage, appended
 from meshinfer.documents.sheets import column_index, column_name
 from meshinfer.documents.workbook import (
     ADDED_COLUMN_CHARACTERS,
@@ -14,7 +14,6 @@ from meshinfer.documents.workbook import (
     CellValue,
     other_format,
 )
-from meshinfer.documents.workbook_package import WorkbookPackage, appended
 
 _PLACE = re.compile(r"([A-Z]{1,3})\$?([0-9]+)")
 
@@ -22,7 +21,7 @@ _PLACE = re.compile(r"([A-Z]{1,3})\$?([0-9]+)")
 class ExcelWorkbook:
     """An Excel workbook to which columns can be added. Raises BadInput if the package has another format."""
 
-    def __init__(self, package: WorkbookPackage) -> None:
+    def __init__(self, package: OfficePackage) -> None:
         self._package = package
         self._path = self._related("", "officeDocument")
         self._book = package.root(self._path if self._path.endswith(".xml") else "")
