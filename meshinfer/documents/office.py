@@ -16,7 +16,7 @@ from functools import partial
 
 import anydoc
 
-from meshinfer.base.decoding import decode_with_guess
+from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.documents.conversion import anydoc_format, converted, raw_markdown
 from meshinfer.documents.document import (
@@ -27,7 +27,7 @@ from meshinfer.documents.document import (
     protected,
 )
 from meshinfer.documents.excel import excel_sheets
-from meshinfer.documents.formats import is_binary
+from meshinfer.documents.formats import format_of
 from meshinfer.documents.html import read_html, with_simple_chapters
 from meshinfer.documents.marks import finished, finished_slides
 from meshinfer.documents.mime import read_saved_page
@@ -182,18 +182,16 @@ def _binary_notice(name: str, kind: str) -> str:
 
 def _inserted(file: bytes, path: str, depth: int) -> Extracted:
     """Read a document that Word shows as part of another. Raises ValueError if it cannot be read."""
+    # A part can have any extension. Under `.doc`, its content alone decides between Office, MHTML and HTML.
+    kind = format_of(file, path if path.lower().endswith((".mht", ".mhtml")) else "inserted.doc")
     try:
-        if file.startswith((b"PK", b"{\\rtf")) and depth <= _DEEPEST_INSERT:
+        if kind == "office" and depth <= _DEEPEST_INSERT:
             return _read(file, path, office_format(file, path), depth)
-        if re.match(rb"(?i)\W*(MIME-Version|From|Content-Type):", file):
-            if b"text/html" not in file.lower():
-                raise damaged(path)
-            return Extracted(read_saved_page(file.lstrip(b"\xef\xbb\xbf \r\n"), path).text)
-        if not file or is_binary(file) or file.startswith((b"PK", b"{\\rtf")):
+        if kind in ("mhtml", "mail") and (text := read_saved_page(file, path).text):
+            return Extracted(text)
+        if not file or kind not in ("html", "text"):
             raise damaged(path)
-        if path.lower().endswith(".txt"):
-            return Extracted(decode_with_guess(file)[0])
-        return Extracted(read_html(file, path).text)
+        return Extracted(decode_text(file) if path.lower().endswith(".txt") else read_html(file, path).text)
     except (BadInput, zipfile.BadZipFile) as error:
         raise ValueError(path) from error
 
