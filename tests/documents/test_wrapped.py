@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import BadInput
+from meshinfer.documents.beginnings import beginnings
 from meshinfer.documents.document import MAX_NESTING, Document, Extracted
 from meshinfer.documents.sections import chosen
 from tests.api.images.pictures import flag, saved
@@ -195,6 +196,19 @@ def test_a_part_keeps_its_marks_its_header_and_its_footnotes():
     assert "d499" in read(xlsx(Data=rows), "a.xlsx", pages="Data").text
     noted = Extracted(f"Rent[^1]\n\n{'word ' * 1000}[^2]\n\n[^1]: Not in August\n\n[^2]: Other")
     assert chosen(noted, "1", "a", is_markdown=True).text.endswith("\n\n[^1]: Not in August\n")
+
+
+def test_each_beginning_of_a_workbook_can_be_chosen():
+    file = xlsx(Data=[[f"d{number}", "c"] for number in range(400)], **{"Net, EUR": [["a"]], "Last": [["b"]]})
+    shorter = beginnings(read(file, "a.xlsx"), "")
+    assert [(each.pages, each.description) for each in shorter] == [
+        ("Data:1-1", "1 part of the sheet Data"),
+        ("Data", "1 of the 3 sheets"),
+        ("1-2", "2 of the 3 sheets"),
+    ]
+    texts = [read(file, "a.xlsx", pages=each.pages).text for each in shorter]
+    assert [("d399" in each, "Net" in each, "Last" in each).count(True) for each in texts] == [0, 1, 2]
+    assert [each.pages for each in beginnings(read(file, "a.xlsx", pages="Data:1-2"), "Data:1-2")] == ["Data:1"]
 
 
 def test_only_the_chosen_messages_of_a_mailbox_give_pictures(tmp_path: Path):

@@ -19,6 +19,7 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.units import format_bytes
+from meshinfer.documents.beginnings import beginnings
 from meshinfer.documents.document import MAX_FILE_BYTES, Document, too_large
 
 _PNG = b"\x89PNG"
@@ -43,12 +44,19 @@ class _Section(TypedDict):
     characters: int
 
 
+class _Beginning(TypedDict):
+    pages: str
+    description: str
+    characters: int
+
+
 class _Read(TypedDict):
     format: str
     text: str
     images: list[_Image]
     notices: list[str]
     sections: list[_Section]
+    beginnings: list[_Beginning]
 
 
 class DocumentsApi(Endpoints):
@@ -70,10 +78,10 @@ class DocumentsApi(Endpoints):
             client_key_id(request), query.images, may_cache=False, account=account, pages=query.pages
         )
         document = await self._reader.read(file, name, asked)
-        return await json_made_in_thread(lambda: _as_json(document), account=account)
+        return await json_made_in_thread(lambda: _as_json(document, query.pages), account=account)
 
 
-def _as_json(document: Document) -> _Read:
+def _as_json(document: Document, pages: str) -> _Read:
     images = [
         _Image(
             label=each.label,
@@ -82,5 +90,15 @@ def _as_json(document: Document) -> _Read:
         for each in document.pictures
     ]
     sections = [_Section(label=label, characters=characters) for label, characters in document.sections]
-    notices = [*document.notices]
-    return _Read(format=document.format, text=document.text, images=images, notices=notices, sections=sections)
+    shorter = [
+        _Beginning(pages=each.pages, description=each.description, characters=each.characters)
+        for each in beginnings(document, pages)
+    ]
+    return _Read(
+        format=document.format,
+        text=document.text,
+        images=images,
+        notices=[*document.notices],
+        sections=sections,
+        beginnings=shorter,
+    )

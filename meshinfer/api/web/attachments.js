@@ -4,6 +4,7 @@
 //   problem, mayRetry        why it was refused
 //
 // `pages` is the person's choice among `allSections`, and `sections` are those that the text has.
+// `beginnings` are shorter choices, for a text that is too long.
 // `source` is the chosen File, which lasts until a reload. `forVision` says for which kind of model a document was read.
 // A sent message has `files`, `images`, and the names of refused attachments as `unsent`. An image from a document has
 // that document's name as `of`.
@@ -66,8 +67,8 @@ async function read({ id, name, source, pages, allSections }, takesImages, signa
     const picture = await readImage(source, name);
     if (picture) return { id, name, images: [{ id: newId(), name, url: picture.url }], notices: picture.notices };
     forVision = takesImages;
-    const { text, images, notices, sections } = await readDocument(source, name, takesImages, signal, pages);
-    return { id, name, source, forVision, text, notices, ...choice(sections), images: images.map(({ label, url }) => ({ id: newId(), name: `${name}, ${label}`, url })) };
+    const { text, images, notices, sections, beginnings } = await readDocument(source, name, takesImages, signal, pages);
+    return { id, name, source, forVision, text, notices, beginnings, ...choice(sections), images: images.map(({ label, url }) => ({ id: newId(), name: `${name}, ${label}`, url })) };
   } catch ({ message, mayRetry, sections }) {
     return { id, name, source, forVision, problem: message, mayRetry, ...choice(sections) };
   }

@@ -21,7 +21,7 @@ export function keepDraft(id, draft = {}, isPrivate = false) {
   sessionStorage.removeItem(PREFIX + id);
   if (isEmpty || isPrivate) return;
   for (const isKept of [(one) => one.images || one.problem, (one) => one.images?.length === 0, () => false]) {
-    const stored = ({ source, ...one }) => (isKept(one) ? one : { id: one.id, name: one.name, problem: one.problem ?? `${one.name} was lost in the reload. Add it again.` });
+    const stored = ({ source, beginnings, ...one }) => (isKept(one) ? one : { id: one.id, name: one.name, problem: one.problem ?? `${one.name} was lost in the reload. Add it again.` });
     try {
       return sessionStorage.setItem(PREFIX + id, JSON.stringify({ ...draft, attachments: draft.attachments?.map(stored) }));
     } catch {

@@ -2,52 +2,37 @@
 
 import { call } from "./api.js";
 import { entryState, findEntry } from "./failover.js";
-import { count } from "./format.js";
 
 const MOST_TEXT_BYTES = 2_000_000; // size limit for a file's text; the browser's storage for conversations holds 5 MB
-const PART_CHARACTERS = 3000; // the length of the parts into which the node divides a sheet
 const MOST_FILE_BYTES = 200 * 2 ** 20; // the node's limit, checked here to spare the upload
 
 /**
- * Read a document, or its chosen `pages`. Returns `{text, images: [{label, url}], notices, sections: [{label, characters}]}`.
+ * Read a document, or its chosen `pages`. Returns `{text, images: [{label, url}], notices, sections, beginnings}`, as the route does.
  * Throws an Error that names the file and the cause. The error has `mayRetry` if the file was not at fault, and `sections`
  * if fewer of them would do.
  */
 export async function readDocument(file, name, takesImages, signal, pages) {
   if (file.size > MOST_FILE_BYTES) throw new Error(`${name} has ${Math.ceil(file.size / 2 ** 20)} MiB, and the limit is 200 MiB. Add a part of it.`);
   const ask = () => call("POST", `documents?${new URLSearchParams({ name, images: takesImages, ...(pages && { pages }) })}`, file, signal);
-  const { text, images, notices, sections } = await ask()
+  const { text, images, notices, sections, beginnings } = await ask()
     .catch(async (error) => (!signal.aborted && !error.status && (await findEntry()) === "reached" ? ask() : Promise.reject(error)))
     .catch((error) => Promise.reject(failure(error, name)));
   const size = sizeOf({ text });
   if (size > MOST_TEXT_BYTES) {
-    const advice = fitting({ name, sections, pages }, MOST_TEXT_BYTES / size)?.sentence ?? "Add a part of it.";
+    const advice = fitting({ name, text, beginnings }, MOST_TEXT_BYTES / size)?.sentence ?? "Add a part of it.";
     throw Object.assign(new Error(`The text of ${name} has ${Math.ceil(size / 1e6)} MB, and the page's limit is ${MOST_TEXT_BYTES / 1e6} MB. ${advice}`), { sections });
   }
   const isSvg = /\.svg$/i.test(name);
-  return { text, images, sections, notices: isSvg ? [...notices, `The model gets the source text of ${name}. To show it the picture, save that as PNG.`] : notices };
+  return { text, images, sections, beginnings, notices: isSvg ? [...notices, `The model gets the source text of ${name}. To show it the picture, save that as PNG.`] : notices };
 }
 
 /** What a document is divided into: "page", "slide", "sheet", "part" and so on. */
 export const sectionKind = (sections) => sections[0].label.split(" ")[0];
 
-/** The first sections of a document that make up at most `share` of it, as `{sentence, pages}`. Null if there are none. */
-export function fitting({ name, sections = [], pages: chosen = "" }, share) {
-  if (sections.length === 0) return null;
-  const sizes = sections.map(({ characters }) => Math.max(characters, 1)); // scanned pages have no text
-  const allowed = share * sizes.reduce((sum, size) => sum + size, 0);
-  let room = allowed;
-  const taken = sections.slice(0, Math.max(0, sizes.findIndex((size) => (room -= size) < 0)));
-  const kind = sectionKind(sections);
-  const names = sections.map(({ label }) => label.slice(kind.length + 1));
-  if (taken.length === 0) {
-    const parts = kind === "sheet" ? Math.floor(allowed / PART_CHARACTERS) : 0;
-    return parts > 0 ? { pages: `${names[0]}:1-${parts}`, sentence: `About ${count(parts, "part")} of the sheet ${names[0]} of ${name} would fit.` } : null;
-  }
-  const sheets = chosen ? names.slice(0, taken.length).join(",") : `1-${taken.length}`; // numbers allow for commas in names
-  const ofSheet = kind === "part" && chosen.includes(":") ? `${chosen.split(":")[0]}:` : "";
-  const pages = ofSheet + (taken.length === 1 ? names[0] : kind === "sheet" ? sheets : `${names[0]}-${names[taken.length - 1]}`);
-  return { pages, sentence: `About ${taken.length.toLocaleString("en")} of the ${count(sections.length, kind)} of ${name} would fit.` };
+/** The longest beginning of a document that has at most `share` of its text, as `{sentence, pages}`, if there is one. */
+export function fitting({ name, text, beginnings }, share) {
+  const longest = beginnings.findLast(({ characters }) => characters <= share * text.length);
+  return longest && { pages: longest.pages, sentence: `About ${longest.description} of ${name} would fit.` };
 }
 
 function failure({ status, message }, name) {

@@ -54,7 +54,7 @@ def added(page: Page) -> Locator:
 
 
 def reply(route: Route, text: str) -> None:
-    route.fulfill(json={"format": "text", "text": text, "images": [], "notices": []})
+    route.fulfill(json={"format": "text", "text": text, "images": [], "notices": [], "sections": [], "beginnings": []})
 
 
 def send_while_reading(page: Page, name: str) -> Route:
