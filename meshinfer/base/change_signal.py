@@ -40,7 +40,7 @@ class ChangeSignal:
 class Watch:
     """One reader's subscription to a `ChangeSignal`. Use `await watch.changed()` or `async for _ in watch`."""
 
-    def __init__(self, changes: ChangeSignal, *, from_start: bool = False) -> None:
+    def __init__(self, changes: ChangeSignal, *, from_start: bool) -> None:
         self._changes = changes
         self._seen = 0 if from_start else changes.count
 

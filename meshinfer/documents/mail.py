@@ -34,7 +34,7 @@ class SavedMail:
 
 
 def read_mails(
-    mails: Sequence[Callable[[], SavedMail]], name: str, depth: int, read_file: _ReadFile, choice: str = ""
+    mails: Sequence[Callable[[], SavedMail]], name: str, depth: int, read_file: _ReadFile, choice: str
 ) -> Extracted:
     """Read one message, or all of a mailbox. An unreadable attachment gets a notice, and does not fail its message.
 

@@ -58,7 +58,7 @@ def style_like(sample: str) -> str:
     return _SAMPLES.get(sample[:1], "decimal")
 
 
-def next_label(counts: dict[int, int], levels: Mapping[int, ListLevel], depth: int, start: int | None = None) -> str:
+def next_label(counts: dict[int, int], levels: Mapping[int, ListLevel], depth: int, start: int | None) -> str:
     """Count an item in `counts`, which has the current number of each level, and return its label."""
     plain = ListLevel("")
     level = levels.get(depth, plain)

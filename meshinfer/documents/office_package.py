@@ -195,7 +195,7 @@ def choose_alternatives(root: Element) -> None:
             remove(each)
 
 
-def text_slots(element: Element, skipped: Collection[str] = ()) -> Iterator[TextSlot]:
+def text_slots(element: Element, skipped: Collection[str]) -> Iterator[TextSlot]:
     """Yield the slots that have text, in document order, except within the elements that `skipped` names."""
     walk = etree.iterwalk(element, events=("start", "end"))
     for event, each in walk:

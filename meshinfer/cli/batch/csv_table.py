@@ -47,7 +47,7 @@ _DOUBTS = {
 @dataclass(frozen=True)
 class _Syntax:
     delimiter: str
-    skips_spaces: bool = False
+    skips_spaces: bool
 
 
 class CsvTable:
@@ -57,12 +57,10 @@ class CsvTable:
         BadInput: the file is not valid CSV.
     """
 
-    def __init__(
-        self, file: TableFile, wanted: Collection[str], *, has_header: bool = True, layout: TableLayout | None = None
-    ) -> None:
+    def __init__(self, file: TableFile, wanted: Collection[str], *, has_header: bool, layout: TableLayout) -> None:
         csv.field_size_limit(_MOST_READ_CHARACTERS)
         self._file, self._wanted, self._has_header = file, wanted, has_header
-        self._layout = layout = layout or TableLayout()
+        self._layout = layout
         declared = _SEP_LINE.fullmatch(next(file.lines(), ""))
         self._has_sep_line = declared is not None
         known = layout.delimiter or (declared[1] if declared else "")

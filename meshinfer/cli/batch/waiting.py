@@ -45,8 +45,7 @@ class _RowClock:
 def counts_of(batches: Sequence[BatchFacts]) -> tuple[int, int, int]:
     """The numbers of finished, of failed and of all requests. The failed ones are among the finished."""
     completed, failed, total = (
-        sum((batch.get("request_counts") or {}).get(key, 0) for batch in batches)
-        for key in ("completed", "failed", "total")
+        sum(batch["request_counts"][key] for batch in batches) for key in ("completed", "failed", "total")
     )
     return completed + failed, failed, total
 

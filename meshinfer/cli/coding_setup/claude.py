@@ -70,8 +70,7 @@ _SWITCHES = {
 }
 
 
-def start(served: Served, user: Invocation | None = None) -> Start:
-    user = user or Invocation()
+def start(served: Served, user: Invocation) -> Start:
     passed, arguments = take(take(user.arguments, *_MODEL_OPTIONS)[1], "--settings")
     # Claude Code reads only the last --settings, so merge the user's value with ours.
     theirs = _passed_settings(passed[-1], user.directory) if passed else {}

@@ -55,8 +55,7 @@ class _Role:
     is_trusted: bool
 
 
-def start(served: Served, user: Invocation | None = None) -> Start:
-    user = user or Invocation()
+def start(served: Served, user: Invocation) -> Start:
     provider = {
         "name": "meshinfer",
         "base_url": f"{served.address}/v1",

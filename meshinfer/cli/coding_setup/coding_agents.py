@@ -28,11 +28,10 @@ _MEMORY_PER_FILE_BYTE = 1.25
 class CodingAgent:
     program: str
     install: str
-    start: Callable[..., Start]
-    """Builds the program's environment and arguments from a `Served` model and an optional `Invocation`."""
+    start: Callable[[Served, Invocation], Start]
+    own_conflicts: Callable[[Served, Invocation], Iterable[Conflict]]
     least_context_tokens: int = 32768
     """Minimum useful context: the initial prompt, the tokens that the program reserves, and about 20,000 more."""
-    own_conflicts: Callable[[Served, Invocation], Iterable[Conflict]] = lambda _served, _user: ()
 
     def conflicts(self, served: Served, user: Invocation) -> list[Conflict]:
         """The user's settings that select another provider or model, or route requests through a proxy."""
@@ -41,11 +40,11 @@ class CodingAgent:
 
 
 CODING_AGENTS: Mapping[str, CodingAgent] = {
-    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", claude.start, 65536, claude.conflicts),
-    "codex": CodingAgent("codex", "npm install -g @openai/codex", codex.start, own_conflicts=codex.conflicts),
-    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", opencode.start, own_conflicts=opencode.conflicts),
+    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", claude.start, claude.conflicts, 65536),
+    "codex": CodingAgent("codex", "npm install -g @openai/codex", codex.start, codex.conflicts),
+    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", opencode.start, opencode.conflicts),
     # pi needs 65,536 tokens, because it reserves 16,384 and never compacts the latest 20,000.
-    "pi": CodingAgent("pi", "npm install -g @earendil-works/pi-coding-agent", pi.start, 65536, pi.conflicts),
+    "pi": CodingAgent("pi", "npm install -g @earendil-works/pi-coding-agent", pi.start, pi.conflicts, 65536),
 }
 
 
@@ -61,8 +60,8 @@ def models_to_use(url: str, api_key: str) -> list[str]:
     loaded = {each["model_id"] for each in instances if each["state"] != "broken"} - others
     listed = [] if loaded else get(url, api_key, "/v1/models")["data"]
     # Models that only Ollama or LM Studio stores.
-    found = [each for each in listed if each.get("meshinfer", {}).get("program")]
-    ids = loaded or {each.get("root", each["id"]) for each in listed if each not in found} - others
+    found = [each for each in listed if each["meshinfer"].get("program")]
+    ids = loaded or {each["root"] for each in listed if each not in found} - others
     if not ids:
         return sorted(each["id"] for each in found if "completion" in each["meshinfer"]["capabilities"])
     ids = loaded or ids - companions_among(ids)

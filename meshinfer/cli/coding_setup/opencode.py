@@ -45,8 +45,7 @@ It becomes an escaped brace in our JSON, so that opencode does not expand the re
 """
 
 
-def start(served: Served, user: Invocation | None = None) -> Start:
-    user = user or Invocation()
+def start(served: Served, user: Invocation) -> Start:
     model = f"meshinfer/{served.model}"
     limit = {"context": served.context_tokens, "output": output_limit(served.context_tokens)}
     images = {"attachment": True, "modalities": {"input": ["text", "image"], "output": ["text"]}}

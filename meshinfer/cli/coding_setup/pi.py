@@ -28,8 +28,7 @@ _COMMANDS = ("install", "remove", "uninstall", "update", "list", "config", "auth
 """Subcommands that use no model and are passed on unchanged. After our options, pi would read them as a prompt."""
 
 
-def start(served: Served, user: Invocation | None = None) -> Start:
-    user = user or Invocation()
+def start(served: Served, user: Invocation) -> Start:
     if user.arguments and user.arguments[0] in _COMMANDS:
         return Start({}, tuple(user.arguments))
     model = {

@@ -44,7 +44,7 @@ class Start:
     """The environment variables and arguments with which a coding agent is started."""
 
     environment: Mapping[str, str]
-    arguments: tuple[str, ...] = ()
+    arguments: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -359,7 +359,7 @@ def _talk(
     words = question.words if len(question.words) == 1 or any(" " in word for word in question.words) else ()
     refuse_missing_images(dials, words)
     attachments = _attachments(question, files)
-    messages.append(user_message(dials, question.typed, question.piped, question.image, attachments, words))
+    messages.append(user_message(dials, question.typed, attachments, words, question.piped, question.image))
     with advising_pages(dials, messages, attachments, "--pages"):
         if as_json:
             print_json(ask_model(dials, messages, Page(lambda _: None)).to_json(dials.model))

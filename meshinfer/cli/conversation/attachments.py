@@ -1,6 +1,6 @@
 """Reads the documents and images that a user attaches, and turns them into the content of a message.
 
-Files are read on this machine, so that they also reach a remote or an older agent. A file is read before its model is
+Files are read on this machine, so that they also reach a remote agent. A file is read before its model is
 known, so that a bad one fails before a pull. Only a document with pictures is read again, for a model without vision.
 """
 

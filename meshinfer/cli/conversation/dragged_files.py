@@ -87,7 +87,7 @@ def is_untested(written: str, shares: Collection[str]) -> bool:
     return any(map(is_network_path, names)) and not any(name in shares for name in names)
 
 
-def files_named(written: str, shares: Collection[str] = ()) -> Iterator[Path]:
+def files_named(written: str, shares: Collection[str]) -> Iterator[Path]:
     """Yield the existing files that `written`, a path as a shell or terminal writes it, may refer to.
 
     A network path is checked only if it is in `shares`, the result of `named_shares`.
@@ -111,7 +111,7 @@ def _readings(written: str) -> list[str]:
     return [*dict.fromkeys((written, unescaped, written.replace("''", "'")))]
 
 
-def dragged_paths(text: str, pastes: Sequence[str] = ()) -> list[_WrittenPath]:
+def dragged_paths(text: str, pastes: Sequence[str]) -> list[_WrittenPath]:
     """The paths in `text` that the user means to attach. `pastes` has what was pasted so far, the latest last."""
     shares = named_shares((text, *pastes))
     is_drag = {each: _is_only_paths(each, shares) for each in (text, *pastes)}

@@ -65,10 +65,10 @@ def split_paths(text: str, shares: Collection[str] | None = None) -> tuple[str, 
 def user_message(
     dials: Dials,
     typed: str,
+    attachments: Sequence[AttachedFile],
+    sources: Iterable[str],
     piped: str = "",
     piped_image: bytes = b"",
-    attachments: Sequence[AttachedFile] = (),
-    sources: Iterable[str] = (),
 ) -> Message:
     """Build the user message. Of the paths in `typed`, only images are opened, so pasted text cannot attach a document.
 

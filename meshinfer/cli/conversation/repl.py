@@ -107,17 +107,12 @@ class _Saved(msgspec.Struct):
 
 
 def converse(
-    dials: Dials,
-    messages: list[Message],
-    home: Path | None,
-    *,
-    verbose: bool = False,
-    files: Mapping[Path, AttachedFile] | None = None,
+    dials: Dials, messages: list[Message], home: Path | None, *, verbose: bool, files: Mapping[Path, AttachedFile]
 ) -> None:
     """Hold a conversation until the user ends it. `files` are attached to its first message."""
     conversation = Conversation(dials, messages, home, verbose=verbose)
     editor = LineEditor(conversation.history, conversation.words_after)
-    conversation.attach(files or {})
+    conversation.attach(files)
     err.print(f"Talking to {dials.model}. Ctrl-D or /bye ends it.", style="dim")
     with editor.holding_terminal():
         while True:
@@ -207,7 +202,7 @@ class Conversation:
     def _ask(self, typed: str, pastes: Sequence[str]) -> None:
         text, dragged = self._take_dragged(typed, pastes)
         files = self._waiting | dragged
-        message = user_message(self.dials, text, attachments=[*files.values()], sources=(typed, *pastes))
+        message = user_message(self.dials, text, [*files.values()], (typed, *pastes))
         asked, page = [*self.messages, message], terminal_page()
         for attachment in dragged.values():
             _say(f"Attached {attachment.name}.")

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from meshinfer.api.spec.clients import CLIENTS
 from meshinfer.cli.app import app
 from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
-from meshinfer.cli.coding_setup.places import Served
+from meshinfer.cli.coding_setup.places import Invocation, Served
 from tests.cli.powershell import needs_powershell, run_powershell
 from tests.cli.scripted_agent import ScriptedAgent
 
@@ -116,8 +116,8 @@ def test_launch_says_how_to_install_a_coding_agent(monkeypatch: pytest.MonkeyPat
 def test_codex_and_opencode_get_valid_configurations():
     served = Served("http://127.0.0.1:1234", KEY, "their/model", 20000)
 
-    codex = CODING_AGENTS["codex"].start(served)
-    opencode = CODING_AGENTS["opencode"].start(served)
+    codex = CODING_AGENTS["codex"].start(served, Invocation())
+    opencode = CODING_AGENTS["opencode"].start(served, Invocation())
 
     settings = tomllib.loads("\n".join(codex.arguments[1::2]))
     provider = settings["model_providers"][settings["model_provider"]]
@@ -131,7 +131,9 @@ def test_codex_and_opencode_get_valid_configurations():
 
 @pytest.mark.parametrize("takes_images", [False, True])
 def test_opencode_learns_whether_the_model_takes_images(takes_images: bool):
-    start = CODING_AGENTS["opencode"].start(Served("http://127.0.0.1:1234", KEY, "m", 20000, takes_images))
+    start = CODING_AGENTS["opencode"].start(
+        Served("http://127.0.0.1:1234", KEY, "m", 20000, takes_images), Invocation()
+    )
 
     model = json.loads(start.environment["OPENCODE_CONFIG_CONTENT"])["provider"]["meshinfer"]["models"]["m"]
     assert ("image" in model.get("modalities", {}).get("input", ())) == takes_images

@@ -146,7 +146,7 @@ def test_a_path_in_a_question_attaches_nothing(talk: Conversation, agent: Script
 def test_each_form_of_a_dragged_path_is_found(notes: Path, written: str):
     path = written.format(path=notes, uri=notes.as_uri())
     for text in (path, f"Is a/b in {path}, or not?", f"{path} What is it?", f"What is in {path}?", f"{path}\nWhat?"):
-        (found,) = dragged_paths(text)
+        (found,) = dragged_paths(text, ())
         assert (text[found.start : found.end], found.path.resolve()) == (path, notes.resolve())
 
 

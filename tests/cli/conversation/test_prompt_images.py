@@ -11,7 +11,8 @@ from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
 from meshinfer.cli.coding_setup.coding_agents import models_to_use
-from meshinfer.cli.conversation.prompt_images import image_format, split_paths
+from meshinfer.cli.conversation.attachments import image_format
+from meshinfer.cli.conversation.prompt_images import split_paths
 from meshinfer.cli.conversation.repl import Conversation
 from meshinfer.cli.conversation.streaming import Dials
 from tests.cli.scripted_agent import ScriptedAgent
