@@ -1,6 +1,7 @@
 """A CSV file as Excel saves and opens it in any country.
 
-The delimiter and the header row are chosen so that the most placeholders of the prompt match a column. Signs of wrongly
+The delimiter and the header row are chosen so that the most placeholders of the prompt match a column. `csv.Sniffer` and
+CleverCSV do not know the prompt, and split texts at their commas where Excel's delimiter is a semicolon. Signs of wrongly
 split or merged cells become warnings. Lines above the header, blank rows and the user's cells are written back
 as they were. The output has a byte order mark, and is:
 
