@@ -72,7 +72,9 @@ def test_launch_asks_which_of_several_models(tmp_path: Path, agent: ScriptedAgen
     install("codex", tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
     agent.says("/instance", {"instances": []})
-    agent.says("/v1/models", {"data": [{"id": "their/model"}, {"id": "my/model"}]})
+    agent.says(
+        "/v1/models", {"data": [{"id": each, "root": each, "meshinfer": {}} for each in ("their/model", "my/model")]}
+    )
 
     result = CliRunner().invoke(app, ["launch", "codex", "--api", agent.url])
 
@@ -84,7 +86,7 @@ def test_launch_refuses_before_it_loads_a_model(tmp_path: Path, agent: ScriptedA
     install("codex", tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
     agent.says("/instance", {"instances": []})
-    agent.says("/v1/models", {"data": [{"id": "their/model"}]})
+    agent.says("/v1/models", {"data": [{"id": "their/model", "root": "their/model", "meshinfer": {}}]})
 
     result = CliRunner().invoke(app, ["launch", "codex", "--api", agent.url, "--oss"])
 

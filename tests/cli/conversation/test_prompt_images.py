@@ -158,7 +158,7 @@ def test_an_embedding_model_prints_the_vector(agent: ScriptedAgent):
 
 def test_embedding_models_are_never_the_default(agent: ScriptedAgent):
     agent.says("/instance", {"instances": [{"model_id": "vectors", "state": "ready"}]})
-    agent.says("/v1/models", {"data": [{"id": name} for name in MODELS]})
+    agent.says("/v1/models", {"data": [{"id": name, "root": name, "meshinfer": {}} for name in MODELS]})
     assert models_to_use(agent.url, "") == ["blind", "eyes"]
 
 
