@@ -102,7 +102,7 @@ def test_files_of_one_name_arrive_and_every_refusal_and_notice_is_shown(node: No
 def test_a_message_waits_for_its_file_and_stays_if_that_fails_or_is_too_long(node: Node, page: Page):
     node.backend.script = Script(answer="fine")
     send_while_reading(page, "a.txt").fulfill(status=404)
-    expect(page.get_by_role("alert")).to_contain_text("runs an older release")
+    expect(page.get_by_role("alert")).to_contain_text("a.txt was not read")
     button(page, "Remove a.txt").click()
     reply(send_while_reading(page, "long.txt"), "x" * 20_000)
     expect(page.locator(".composer .notice")).to_contain_text("and tiny takes 4,096")
