@@ -7,7 +7,6 @@
     template FILE             check whether a chat template compiles
     derive DIRECTORY FILE…    write the config and the text files of a GGUF model
     params DIRECTORY          write the config and the text files of a model in Mistral's own layout
-    convert-gguf FILE TARGET  convert a GGUF file to an mlx-lm directory, as earlier releases stored it
     accelerator               print which device this machine computes on
     devices                   print the devices that llama.cpp finds, if its CPU backend passes a test
     trial DEVICE              compare llama.cpp's results on a GPU with those on the CPU
@@ -80,12 +79,6 @@ def main() -> None:
     derive = commands.add_parser("derive")
     derive.add_argument("directory", type=Path)
     derive.add_argument("files", type=Path, nargs="+")
-    convert = commands.add_parser("convert-gguf")
-    convert.add_argument("source", type=Path)
-    convert.add_argument("target", type=Path)
-    convert.add_argument("--keep-blocks", action="store_true", help="quantised tensors keep their bytes")
-    convert.add_argument("--take-source", action="store_true", help="the file may become the new weight file")
-    convert.add_argument("--only-headers", action="store_true", help="the data of the tensors is missing")
     commands.add_parser("accelerator")
     commands.add_parser("devices").add_argument("--only-cpu", action="store_true")
     commands.add_parser("trial").add_argument("device")
@@ -111,7 +104,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(name)s: %(message)s", stream=sys.stderr)
     if given.command in {"seat", "grammar", "speed"}:
         prefer_low_latency()
-    if given.command in {"describe", "check", "convert-gguf"}:
+    if given.command in {"describe", "check"}:
         spare_the_gpu()
     match given.command:
         case "seat":
@@ -131,9 +124,6 @@ def main() -> None:
             _job(lambda: _template(given.file))
         case "derive":
             _job(lambda: _derive(given.files, given.directory))
-        case "convert-gguf":
-            options = {name: getattr(given, name) for name in ("only_headers", "keep_blocks", "take_source")}
-            _job(lambda: _convert(given.source, given.target, **options))
         case "grammar":
             from meshinfer.text.grammar.process import follow_grammars  # noqa: PLC0415 - loads llguidance
 
@@ -221,14 +211,6 @@ def _params(directory: Path) -> str:
 
     write_small_files(directory)
     return json.dumps({"built": True})
-
-
-def _convert(source: Path, target: Path, **options: bool) -> str:
-    prepare_process(only_models=True)
-    from meshinfer.engine.mlx.gguf.conversion import convert_gguf  # noqa: PLC0415 - after prepare_process
-
-    convert_gguf(source, target, **options)
-    return json.dumps({"converted": str(target)})
 
 
 def _accelerator() -> str:

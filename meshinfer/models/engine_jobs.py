@@ -17,7 +17,6 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.models.engine_crashes import START_TRIES, has_crashed_at_start
 from meshinfer.models.formats.filenames import TOKENIZER
-from meshinfer.models.formats.gguf import gguf_parts
 from meshinfer.models.progress import ProgressObserver, PullPhase
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.async_processes import run_job
@@ -122,32 +121,6 @@ def derive_from_gguf(files: Sequence[Path], directory: Path, watch: ProgressObse
     """
     line = _run(["derive", str(directory), *map(str, files)], 0, "reading the model's tokenizer", watch)
     return msgspec.json.decode(line, type=DerivedFromGguf)
-
-
-def convert_gguf(
-    source: Path, destination: Path, watch: ProgressObserver, *, only_headers: bool = False, take_source: bool = False
-) -> None:
-    """Convert a GGUF file to a directory in mlx-lm's format, without requantising the weights.
-
-    With `only_headers`, the data of the tensors may be missing; the result is enough for `describe`. With
-    `take_source`, the source file may be consumed and reused as the new weight file.
-
-    Raises:
-        MeshinferError: the file cannot be converted without loss; or DeadlineExceeded, or Stopped.
-    """
-    size = 0 if only_headers else sum(part.stat().st_size for part in gguf_parts(source))
-    options = [
-        "--keep-blocks",
-        *(["--only-headers"] if only_headers else []),
-        *(["--take-source"] if take_source else []),
-    ]
-    _run(
-        ["convert-gguf", str(source), str(destination), *options],
-        size,
-        f"converting {source.name}",
-        watch,
-        "converting",
-    )
 
 
 def _run(

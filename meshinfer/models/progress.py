@@ -58,7 +58,6 @@ PullPhase = Literal[
     "unpacking",
     "verifying",
     "reading",
-    "converting",
     "indexing",
     "storing",
 ]

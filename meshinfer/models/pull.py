@@ -6,7 +6,7 @@ A pull of a stored model checks its source for changes:
 |---|---|---|
 | unchanged | intact | nothing is read or fetched |
 | changed | any | the new version replaces the old one, once it is complete and verified |
-| unchanged | damaged | repaired; a GGUF file that an earlier release has converted is converted again |
+| unchanged | damaged | repaired; a model that was converted from a GGUF file is replaced by that file |
 | unreachable | intact | kept, with a note |
 
 The command line and the API both use `pull`. It blocks for minutes, so an event loop must run it in a thread. It reports
@@ -38,7 +38,6 @@ from meshinfer.models.manifest import (
     Manifest,
     Provenance,
     files_digest,
-    has_gguf,
     has_projector,
 )
 from meshinfer.models.partial_model import PartialModel
@@ -47,7 +46,6 @@ from meshinfer.models.sources import choice
 from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
 from meshinfer.models.sources.followed import followed_source, snapshot_of, source_now
-from meshinfer.models.sources.gguf import convert_again
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
 from meshinfer.system.file_names import is_absolute, is_network_path, typed_path
@@ -262,8 +260,6 @@ class _Pull:
             self.notify(f"The source of {model_id} has changed; the new version replaces the stored one.")
         elif held and not is_intact:
             self.notify(f"{model_id} was damaged and is repaired.")
-        if held and has_gguf(info) and not has_gguf(held.info):
-            self.notify("It is now stored in GGUF format, which nodes of earlier releases cannot run.")
         return info
 
     def _provenance(self, held: Manifest | None, origin: str, state: str, base: str, *, is_base: bool) -> Provenance:
@@ -299,9 +295,7 @@ class _Pull:
         watch = replace(self.watch, progress=noted(source.model_id, staging.root, self.watch.progress))
         try:
             promised = source.fill(staging, watch)
-            if damaged and not has_gguf(damaged):
-                promised = convert_again(staging, promised, watch)
-            elif damaged and is_absolute(staging.provenance.origin):
+            if damaged and is_absolute(staging.provenance.origin):
                 _require_repaired(damaged, staging, watch)
             # Set the base model's id again, because `source.fill` may only just have resolved it.
             provenance = replace(staging.provenance, base_id=self._base_id())

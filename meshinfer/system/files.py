@@ -441,43 +441,8 @@ def clone(source: Path, target: Path) -> bool:
     return False
 
 
-def copy_range(source: Path, start: int, target: Path, to: int, length: int) -> None:
-    """Copy `length` bytes from byte `start` of a file to byte `to` of another one, which exists. Blocks.
-
-    Btrfs and XFS can let the two files share the data if both begin at the same offset within a disk block.
-    """
-    with source.open("rb") as reading, target.open("r+b") as writing:
-        reading.seek(start)
-        writing.seek(to)
-        head = min(-start % DISK_BLOCK_BYTES, length)
-        writing.write(reading.read(head))
-        writing.flush()
-        done = head
-        while done < length:
-            copied = _copy_some(reading.fileno(), start + done, writing.fileno(), to + done, length - done)
-            if not copied:
-                raise EOFError(f"{source} ends at byte {start + done}")
-            done += copied
-
-
-def _copy_some(reading: int, start: int, writing: int, to: int, length: int) -> int:
-    if sys.platform == "linux" and hasattr(os, "copy_file_range"):
-        try:
-            return os.copy_file_range(reading, writing, min(length, _MOST_AT_ONCE), start, to)
-        except OSError as error:
-            if error.errno not in _CANNOT_COPY:
-                raise
-    data = read_at(reading, start, min(length, 2**24))
-    write_at(writing, to, memoryview(data))
-    return len(data)
-
-
-DISK_BLOCK_BYTES = 4096
 _F_PUNCHHOLE, _PUNCH_AND_KEEP_SIZE = 99, 3
 _FICLONE = 0x40049409
-_MOST_AT_ONCE = 2**30
-_CANNOT_COPY = (errno.EXDEV, errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM)
-"""The errors of `copy_file_range` that call for a plain copy: different disks, or no support for the call."""
 
 
 def sizes_below(root: Path) -> Iterator[int]:

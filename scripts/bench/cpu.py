@@ -210,7 +210,7 @@ def prepare(directory: Path, names: list[str], types: Sequence[str] = ()) -> dic
         if not (folder / "config.json").exists():
             folder.mkdir(exist_ok=True)
             assets.run(
-                *(sys.executable, "-m", "meshinfer.runner", "convert-gguf"),
+                *(sys.executable, "-m", "tests.engine.mlx.gguf.mlx_folder"),
                 *map(str, reversed(models["SmolLM2-135M"])),
             )
             assets.run(sys.executable, "-c", f"{make}store_float16({str(folder / 'model.safetensors')!r})")

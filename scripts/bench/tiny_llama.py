@@ -9,14 +9,14 @@ Its answers are letters and never end by themselves.
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
 import mlx.core as mx
 from tokenizers import pre_tokenizers
 
-from tests.engine.mlx.gguf.test_convert import TinyGguf
+from tests.engine.mlx.gguf.mlx_folder import write_mlx_folder
+from tests.engine.mlx.gguf.tiny_gguf import TinyGguf
 
 
 def main() -> None:
@@ -36,8 +36,7 @@ def main() -> None:
     is_letter = mx.array([[float(word.isascii() and word.isalpha())] for word in words])
     tiny.values[name] = mx.random.normal(shape) * is_letter
     tiny.write(directory / "tiny.gguf")
-    convert = [sys.executable, "-m", "meshinfer.runner", "convert-gguf", str(directory / "tiny.gguf"), str(directory)]
-    subprocess.run(convert, check=True)
+    write_mlx_folder(directory / "tiny.gguf", directory)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 """Most tests here run the MLX engine."""
 
-from tests.engine.conftest import free_models, smollm2, smollm2_gguf
+from tests.engine.conftest import free_models, smollm2
 
-__all__ = ["free_models", "smollm2", "smollm2_gguf"]
+__all__ = ["free_models", "smollm2"]

@@ -390,7 +390,7 @@ def job(*arguments: str) -> tuple[int, dict[str, object]]:
 def test_short_jobs_print_one_line_of_json(model: Path, tmp_path: Path):
     code, card = job("describe", str(model), "tiny")
     assert (code, card["model_id"], len(card["layers"])) == (0, "tiny", LAYERS)  # type: ignore[arg-type]
-    code, answer = job("convert-gguf", str(tmp_path / "none.gguf"), str(tmp_path / "out"))
+    code, answer = job("derive", str(tmp_path / "out"), str(tmp_path / "none.gguf"))
     assert code == 1
     assert answer["error"]["what"]  # type: ignore[index]
     code, answer = job("accelerator")

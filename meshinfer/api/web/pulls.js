@@ -85,7 +85,6 @@ const PHASES = {
   unpacking: "Unpacking the files",
   verifying: "Verifying the files",
   reading: "Reading the layers",
-  converting: "Converting the model",
   indexing: "Indexing the files",
   storing: "Storing the model",
 };

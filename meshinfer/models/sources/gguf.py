@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import codecs
 import filecmp
-import tempfile
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,19 +17,15 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.models import engine_jobs
 from meshinfer.models.catalogue import instead_of
-from meshinfer.models.digests import verify_download
-from meshinfer.models.disk import require_free
 from meshinfer.models.formats.extras import require_extra
-from meshinfer.models.formats.filenames import CONFIG, JINJA_FILE, MTP_HEAD, PROJECTOR, is_text_file
+from meshinfer.models.formats.filenames import JINJA_FILE, MTP_HEAD, PROJECTOR
 from meshinfer.models.formats.gguf import (
     gguf_parts,
     name_of_whole,
     read_header,
     read_model_header,
-    stored_gguf,
     stored_gguf_names,
 )
-from meshinfer.models.formats.gguf_mlx import mlx_refusal
 from meshinfer.models.formats.gguf_mtp import lacks_head, with_separate_head
 from meshinfer.models.formats.projector import Projector, chosen_projector, other_models
 from meshinfer.models.manifest import Manifest
@@ -41,11 +35,9 @@ from meshinfer.models.sources.local_files import blob_digest, make_plain, state_
 from meshinfer.models.sources.ollama_store import ollama_models_in
 from meshinfer.models.sources.quantisations import chosen_head, models_among, typed_name
 from meshinfer.system.file_names import is_absolute
-from meshinfer.system.files import is_readable, move, remove, remove_tree
+from meshinfer.system.files import is_readable, remove, remove_tree
 
 _SETTINGS = ("chat_template.json", "tokenizer_config.json", "generation_config.json")
-_OTHER_FILES_BYTES = 64 * 1024**2
-"""An upper bound for the size of the tokenizer and the config."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,49 +235,3 @@ def require_memory(weight_bytes: int, staging: PartialModel, *, may_use_disk: bo
             do=do,
             reason="memory",
         )
-
-
-def convert_again(staging: PartialModel, promised: Mapping[str, str], watch: ProgressObserver) -> Mapping[str, str]:
-    """Convert the GGUF files in `staging`, to repair a model that an earlier release stored in converted form.
-
-    Nodes of that release can then still run the model. Returns the expected digests that still need verifying.
-    """
-    parts = stored_gguf(staging.files)
-    if not parts or mlx_refusal(read_model_header(parts, vocabulary=False)):
-        return promised
-    for part in parts:
-        if part.name in promised:
-            verify_download(part, f"{part.name} of {staging.model_id}", promised[part.name], watch)
-    staging.begin(staging.source)  # clears the hub's address, because the hub does not have the converted files
-    original = staging.scratch / "original"
-    remove_tree(original, ignore_errors=True)
-    move(staging.files, original)
-    staging.files.mkdir()
-    convert_into(original / parts[0].name, staging, watch, take_source=True)
-    for name, (_, sha256) in staging.reusable.items():
-        if is_text_file(name) and name != CONFIG:
-            staging.reuse(name, sha256)
-    return {}
-
-
-def convert_into(file: Path, staging: PartialModel, watch: ProgressObserver, *, take_source: bool = False) -> None:
-    """Convert a GGUF file into `staging.files`, in mlx-lm's form. A conversion that is killed leaves nothing there.
-
-    `take_source` means that the pull no longer needs the GGUF file, so an unsplit file is converted in place.
-    """
-    parts = gguf_parts(file)
-    header = read_model_header(parts, vocabulary=False)
-    if any(staging.files.iterdir()):
-        return  # an earlier attempt has already converted it
-    # A file with several hard links may also be in the hub's cache, which must not be modified.
-    take_source = take_source and len(parts) == 1 and file.stat().st_nlink == 1
-    size = 0 if take_source else header.tensor_bytes()
-    require_free(staging.root, size + _OTHER_FILES_BYTES, f"converting {file.name}")
-    for left in staging.scratch.glob("converted-*"):
-        remove_tree(left, ignore_errors=True)
-    # Use a new directory each time, because the converter of a killed pull may still write to the old one.
-    unfinished = Path(tempfile.mkdtemp(prefix="converted-", dir=staging.scratch))
-    with suppress(OSError):  # some file systems do not support permissions
-        unfinished.chmod(0o755)
-    engine_jobs.convert_gguf(file, unfinished, watch, take_source=take_source)
-    move(unfinished, staging.files)

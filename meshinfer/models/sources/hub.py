@@ -195,10 +195,8 @@ class HubSource:
         people edit them. Without symbolic links, the files are placed in the snapshot itself, where the hub's library
         puts them too.
         """
-        # If the files were converted, they no longer exist under their downloaded names and cannot be shared.
-        is_unchanged = any((directory / file.stored_name).exists() for file in self._files)
         names = [self._revision, *(part for file in self._files for part in file.name.split("/"))]
-        if not is_unchanged or any(map(is_refused, names)) or constants.HF_HUB_DISABLE_SYMLINKS:
+        if any(map(is_refused, names)) or constants.HF_HUB_DISABLE_SYMLINKS:
             return None
         root = HubRepository(self.repository).cache
         snapshot, added = root / "snapshots" / self._revision, HubCopy(str(root.absolute()), {}, main_revision(root))

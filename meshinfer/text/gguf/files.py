@@ -54,16 +54,10 @@ _SENTENCEPIECE_IDS = {"unknown": 0, "bos": 1, "eos": 2}
 """SentencePiece's default ids of special tokens, for a file that does not specify them."""
 
 
-def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = False) -> tuple[str, ...]:
+def write_text_files(header: GgufHeader, directory: Path) -> tuple[str, ...]:
     """Write the files into `directory`, and return notes for the user. All are on disk (fsync) when this returns.
 
-    Args:
-        header: the header of the model's GGUF file.
-        directory: an existing directory.
-        for_mlx_lm: write only what mlx-lm reads, and refuse a tokenizer that only llama.cpp supports.
-
     Raises:
-        BadInput: only with `for_mlx_lm`.
         CorruptModel: the vocabulary is malformed.
     """
     assumptions = _pre_tokenizer_notes(header)
@@ -76,7 +70,7 @@ def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = 
     lacks_bos = metadata.get("tokenizer.ggml.model") == "gemma4" and metadata.get(_ADDS_BOS) is False
     if lacks_bos and not header.stored:
         readable[_ADDS_BOS], lacks_bos = True, False
-    converted = tokenizer_of(readable).to_str() if for_mlx_lm else _converted(readable)
+    converted = _converted(readable)
     control = {
         text: index for index, (text, kind) in enumerate(zip(tokens, kinds, strict=False)) if kind == CONTROL_TOKEN
     }
@@ -105,7 +99,7 @@ def write_text_files(header: GgufHeader, directory: Path, *, for_mlx_lm: bool = 
         "tokenizer_config.json": json.dumps(settings, indent=2).encode(),
         "generation_config.json": json.dumps(_generation_config(readable, control), indent=2).encode(),
     }
-    if not converted or not (for_mlx_lm or lacks_bos or is_encoder(metadata) or _aborts_llama(metadata)):
+    if not converted or not (lacks_bos or is_encoder(metadata) or _aborts_llama(metadata)):
         files[GGUF_VOCABULARY] = _vocabulary_file(header)
     for name, content in files.items():
         (directory / name).write_bytes(content)

@@ -75,6 +75,9 @@ def test_middle_seat_holds_only_its_layers(smollm2: Path) -> None:
     assert mx.get_peak_memory() - before < seat.weight_bytes * 1.2
 
 
-def test_the_catalogue_has_its_card(smollm2: Path) -> None:
+def test_the_catalogue_has_its_sizes(smollm2: Path) -> None:
     listed = catalogue_card("smollm2-135m")
-    assert describe_model(smollm2, listed.model_id, listed.digest) == listed
+    card = describe_model(smollm2, listed.model_id, listed.digest)
+    assert card.weight_bytes(0, 30, True) == listed.weight_bytes(0, 30, True)
+    assert card.cache_bytes(0, 30, 8192, 1, True) == listed.cache_bytes(0, 30, 8192, 1, True)
+    assert (card.cut_points, card.max_context_tokens) == (listed.cut_points, listed.max_context_tokens)

@@ -15,6 +15,7 @@ from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from tests import slow_except
 from tests.engine.mlx.every_model import model_types, tiny_config, write_weights
+from tests.engine.mlx.gguf.mlx_folder import write_mlx_folder
 from tests.engine.mlx.rank_threads import Meeting, greedy, load_rank, on_all_ranks
 from tests.pipeline.pipeline_kit import plain_greedy
 
@@ -80,6 +81,6 @@ def test_every_model_that_claims_to_be_shardable_is(tmp_path: Path, model_type: 
 
 
 @pytest.mark.slow
-def test_three_ranks_share_the_three_key_value_heads_of_smollm2(smollm2: Path):
+def test_three_ranks_share_the_three_key_value_heads_of_smollm2(smollm2: Path, tmp_path: Path):
     assert describe_model(smollm2, ModelId("tests/smollm2")).tensor_degrees == (3,)
-    assert_group_agrees(smollm2, 3)
+    assert_group_agrees(write_mlx_folder(smollm2 / "model.gguf", tmp_path), 3)

@@ -5,16 +5,13 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
-from huggingface_hub import constants
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.gguf.conversion import convert_gguf
 from meshinfer.engine.mlx.loading.describe import describe_model
-from meshinfer.models import engine_jobs
+from meshinfer.models.disk import directory_name
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
 from meshinfer.models.parts import PartStore
@@ -22,12 +19,12 @@ from meshinfer.models.pieces import bytes_in
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.renewal import renew_all
-from meshinfer.models.sources.gguf import convert_into
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.wire.messages import ModelInfo
 from tests.engine.mlx.gguf.stored_kit import HYBRIDS, tiny_stored
-from tests.engine.mlx.gguf.test_convert import TinyGguf, blocks_of
 from tests.engine.mlx.gguf.test_weights import load, logits
+from tests.engine.mlx.gguf.tiny_gguf import CONVERTED, TinyGguf, blocks_of
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_hub
 from tests.tools.hub_server import REVISION, hub_server
@@ -58,11 +55,7 @@ def file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ModelStore:
-    def convert(source: Path, target: Path, _watch: object, **options: Any) -> None:
-        convert_gguf(source, target, keep_blocks=True, **options)
-
     gguf_kit.run_jobs_here(monkeypatch)
-    monkeypatch.setattr(engine_jobs, "convert_gguf", convert)
     monkeypatch.setattr("meshinfer.models.formats.extras.installed_extras", tuple)
     return ModelStore(tmp_path / "models")
 
@@ -84,21 +77,30 @@ def test_one_stored_file_serves_both_engines_and_needs_no_extra(store: ModelStor
     assert part.disk_bytes([piece for piece in columns if piece.is_needed_by(0, 2)]) == bytes_in(columns)
 
 
-def test_a_converted_model_keeps_its_form_until_its_source_changes(store: ModelStore, file: Path) -> None:
-    with store.making(TINY, ProgressObserver()) as staging:  # as the second release pulled it
-        staging.begin(f"gguf {file} of {file.stat().st_size} bytes, {file.stat().st_mtime_ns}")
-        convert_into(file, staging, ProgressObserver())
-        converted = store.publish(staging, {}, describe, ProgressObserver())
-    assert (get(store, file), store.info(TINY)) == ("", converted)
+def store_converted(store: ModelStore, model_id: ModelId, source: str) -> ModelInfo | None:
+    """Give the store the converted model of release 0.1.0, under this id and from this source."""
+    path = shutil.copytree(CONVERTED, store.root / directory_name(model_id)) / "meshinfer.json"
+    manifest = json.loads(path.read_bytes()) | {"source": source}
+    manifest["info"]["card"]["model_id"] = model_id
+    path.write_text(json.dumps(manifest), encoding="utf-8")
+    return store.info(model_id)
+
+
+def test_a_converted_model_keeps_its_form_until_it_is_damaged(store: ModelStore, file: Path) -> None:
+    converted = store_converted(store, TINY, f"gguf {file} of {file.stat().st_size} bytes, {file.stat().st_mtime_ns}")
+    assert get(store, file) == ""
+    kept = store.info(TINY)
+    assert converted
+    assert kept
+    assert (kept.card, kept.files) == (converted.card, converted.files)
 
     (store.path(TINY) / "model.safetensors").write_bytes(b"damaged")
     assert get(store, TINY) == "tiny was damaged and is repaired."
-    assert store.info(TINY) == converted
-    assert json.loads((store.path(TINY) / "meshinfer.json").read_text())["format"] == 1
-
-    shutil.move(shutil.copyfile(file, file.with_suffix(".new")), file)
-    assert "now stored in GGUF format" in get(store, TINY)
     assert [path.read_bytes() for path in store.path(TINY).glob("model*")] == [file.read_bytes()]
+    (manifest,) = store.manifests()
+    assert manifest.info.lineage == kept.lineage, "other laptops must not take it for a namesake"
+    assert manifest.info.pulled_at_ms > kept.pulled_at_ms, "it replaces their converted copies"
+    assert get(store, TINY) == ""
 
 
 @pytest.mark.slow
@@ -106,19 +108,16 @@ def test_a_converted_model_of_the_hub_is_found_by_its_tag_and_repaired(
     store: ModelStore, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model_id = ModelId("owner/tiny")
-    with store.making(model_id, ProgressObserver()) as staging:
-        staging.begin(f"hub {model_id}@{REVISION}")
-        convert_into(file, staging, ProgressObserver())
-        converted = store.publish(staging, {}, describe, ProgressObserver())
+    store_converted(store, model_id, f"hub {model_id}@{REVISION}")
     forget_hub_settings(monkeypatch, tmp_path)
     with hub_server({model_id: {"tiny-Q4_K_M.gguf": file}}) as hub:
         use_hub(monkeypatch, hub.url)
         assert (get(store, "hf.co/owner/tiny:Q4_K_M"), hub.served) == ("", [])
         (store.path(model_id) / "model.safetensors").unlink()
         assert "is repaired" in get(store, model_id)
-    (manifest,) = store.manifests()
-    assert (manifest.info, manifest.hub_source) == (converted, ""), "the hub does not have the converted files"
-    assert not list(Path(constants.HF_HUB_CACHE).glob("*/refs/*")), "nor does its cache get an empty revision"
+        assert get(store, "hf.co/owner/tiny:Q4_K_M") == ""
+    assert [each.model_id for each in store.held()] == [model_id]
+    assert [path.read_bytes() for path in store.path(model_id).glob("model*")] == [file.read_bytes()]
 
 
 @pytest.mark.parametrize("name", HYBRIDS)

@@ -1,8 +1,7 @@
-"""`engine.mlx.gguf.weights`: MLX runs a stored GGUF file in place, as it runs the directories that the releases made of it."""
+"""`engine.mlx.gguf.weights`: MLX runs a stored GGUF file in place."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +10,6 @@ import pytest
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.gguf.conversion import convert_gguf
 from meshinfer.engine.mlx.loading.describe import describe_with_uses
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat, parameters_of
 from meshinfer.engine.mlx.machine.platform import prepare_process
@@ -20,7 +18,8 @@ from meshinfer.models.formats.gguf_mlx import ROPE_FACTORS, mlx_refusal
 from meshinfer.models.pieces import ENDS, EVERY
 from meshinfer.models.stored_pieces import StoredRanges
 from tests.engine.llama.tiny_models import tiny_model
-from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, rewrite, tiny_stored, with_config
+from tests.engine.mlx.gguf.stored_kit import rewrite, tiny_stored, with_config
+from tests.engine.mlx.gguf.tiny_gguf import CONVERTED
 
 MODEL = ModelId("tests/tiny")
 TOKENS = [[5, 80, 13, 200, 7, 99]]
@@ -38,28 +37,12 @@ def logits(*seats: LoadedSeat) -> list[Any]:
     return carried.tolist()
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        name if name in ("gemma3", "gpt-oss") else pytest.param(name, marks=pytest.mark.slow)
-        for name in VARIANTS
-        # Conversions have only real models' rotary factors, no window for Gemma 2, and no linear attention.
-        if name not in ("llama+3", "gemma2", *HYBRIDS)
-    ],
-)
-def test_a_file_gives_the_card_and_the_logits_of_its_conversion(name: str, tmp_path: Path) -> None:
-    stored, converted = tiny_stored(name, tmp_path / "stored", weight_type="Q4_0"), tmp_path / "converted"
-    converted.mkdir()
-    convert_gguf(stored / "model.gguf", converted, keep_blocks=True)
-    (card, uses), (earlier, _) = (describe_with_uses(each, MODEL, "digest") for each in (stored, converted))
-    assert card == replace(earlier, mixes_engines=True)
-    assert not earlier.mixes_engines
-    assert uses.keys() == {("model.gguf", each) for each in read_header(stored / "model.gguf").tensors}
+def test_each_tensor_of_a_file_belongs_to_its_layer(tmp_path: Path) -> None:
+    card, uses = describe_with_uses(tiny_stored("gpt-oss", tmp_path, weight_type="Q4_0"), MODEL, "digest")
+    assert uses.keys() == {("model.gguf", each) for each in read_header(tmp_path / "model.gguf").tensors}
     assert all(use.layer == int(tensor.split(".")[1]) for (_, tensor), use in uses.items() if "blk." in tensor)
-    for arithmetic in ({}, {"computes_float32": False, "keeps_weights": False}):  # the second is a GPU's
-        ours, theirs = load(stored, **arithmetic), load(converted, **arithmetic)
-        assert ours.weight_bytes == theirs.weight_bytes
-        assert logits(ours) == logits(theirs)
+    assert card.mixes_engines
+    assert not describe_with_uses(CONVERTED, MODEL, "digest")[0].mixes_engines
 
 
 def test_a_model_in_several_files_gives_the_logits_of_one_file(tmp_path: Path) -> None:

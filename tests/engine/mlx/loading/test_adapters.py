@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +17,13 @@ from mlx_lm.tuner.utils import linear_to_lora_layers
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.gguf_model import derive_files
-from meshinfer.engine.mlx.gguf.conversion import convert_gguf
 from meshinfer.engine.mlx.loading.describe import describe_model, describe_with_uses
 from meshinfer.engine.mlx.loading.loader import load_seat, open_model, parameters_of
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.adapters import STORED_ADAPTER
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from tests.engine.mlx.gguf.test_convert import HEADS, HIDDEN, KV_HEADS, TinyGguf
+from tests.engine.mlx.gguf.tiny_gguf import CONVERTED, HEADS, HIDDEN, KV_HEADS, TinyGguf
 from tests.engine.mlx.tiny_models import write_model
 
 PROMPT = mx.array([[3, 1, 4, 1, 5]])
@@ -119,11 +119,10 @@ def test_an_adapter_of_peft_equals_the_merged_weights(tmp_path: Path, options: d
 
 @pytest.mark.parametrize("is_converted", [False, True])
 def test_an_adapter_follows_the_order_of_rows_in_a_gguf_file(tmp_path: Path, is_converted: bool) -> None:
-    (tmp_path / "base").mkdir()
     if is_converted:
-        TinyGguf().write(tmp_path / "tiny.gguf")
-        convert_gguf(tmp_path / "tiny.gguf", tmp_path / "base", keep_blocks=True)
+        shutil.copytree(CONVERTED, tmp_path / "base", ignore=shutil.ignore_patterns("meshinfer.json"))
     else:
+        (tmp_path / "base").mkdir()
         TinyGguf().write(tmp_path / "base" / "model.gguf")
         derive_files([tmp_path / "base" / "model.gguf"], tmp_path / "base")
     path, rows = "model.layers.0.self_attn.k_proj", KV_HEADS * HIDDEN // HEADS
@@ -133,7 +132,9 @@ def test_an_adapter_follows_the_order_of_rows_in_a_gguf_file(tmp_path: Path, is_
     model, _ = open_model(tmp_path / "base")
     # As llama.cpp's converter permutes the weights.
     change = (2 * b @ a).reshape(KV_HEADS, 2, rows // KV_HEADS // 2, HIDDEN).swapaxes(1, 2).reshape(rows, HIDDEN)
-    model.load_weights([(f"{path}.weight", parameters_of(model)[f"{path}.weight"] + change)], strict=False)
+    attention = model.layers[0].self_attn
+    plain = attention.k_proj
+    attention.k_proj = lambda x: plain(x) + x @ change.T
     assert mx.allclose(logits(stored), model(PROMPT)[0, -1], atol=2e-3)
 
 

@@ -285,14 +285,14 @@ def test_card_contains_the_kind_of_weights(tmp_path: Path) -> None:
 
 def test_real_model_has_four_bit_layers_and_an_eight_bit_lm_head(smollm2: Path) -> None:
     card = describe_model(smollm2, ModelId("smollm2"))
-    assert (card.weight_kind, card.head_kind) == ("q4g32", "q8g32")
+    assert (card.weight_kind, card.head_kind) == ("q4_1", "q8_0")
     assert str(LayerShape.of(card)) == "576x1536x9x3x49152"
 
 
 def test_random_layers_have_the_size_of_real_ones(smollm2: Path) -> None:
     card = describe_model(smollm2, ModelId("smollm2"))
     stage = random_stage(packing_of(card.weight_kind), LayerShape.of(card), 1, mx.float32, prepare_process())
-    assert stage.layer_bytes == card.layers[0].weights.resident(arithmetic=True)
+    assert stage.layer_bytes == card.layers[0].weights.resident(Arithmetic.of(True, prepare_process().keeps_weights))
     assert parameters_of(stage.stage.model)
 
 
