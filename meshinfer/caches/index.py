@@ -4,7 +4,7 @@ Blocks form trees, because conversations share prefixes. Only a *leaf* is evicte
 of its layers. A chain therefore shrinks from its end, and a shared prefix stays cached while any continuation does.
 
 The blocks of another mesh are *hidden*: their `kind_key` and `model_digest` begin with `/MESH_ID/`, so no lookup or listing
-finds them, in any release. They expire and are evicted like the others.
+finds them. They expire and are evicted like the others.
 """
 
 from __future__ import annotations

@@ -16,7 +16,8 @@ import msgspec
 from meshinfer.base.bounds import finite, sized
 from meshinfer.base.ids import ModelId
 from meshinfer.base.wire_ids import WireModelId
-from meshinfer.caches.store import BlockStore, CacheLimits
+from meshinfer.caches.limits import CacheLimits
+from meshinfer.caches.store import BlockStore
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.topology.cache_rules import ALL_MODELS, CacheRules
 from meshinfer.topology.card import Count, ReplicaReport

@@ -29,8 +29,6 @@ from meshinfer.caches.index import BlockEntry, BlockIndex, DamagedIndex, ModelUs
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
 from meshinfer.caches.storage import DiskStorage, MemoryStorage, Storage, StoreGeneration, StoreState
 
-__all__ = ["BlockEntry", "BlockStore", "CacheLimits", "ModelUsage", "cache_directory"]
-
 log = logging.getLogger(__name__)
 
 WRITE_WAIT_MS = 5000
@@ -284,16 +282,6 @@ class BlockStore:
     def close(self) -> None:
         """Close the index. A later call opens it again."""
         self._storage.close()
-
-    def tamper(self, entry: BlockEntry, change: Callable[[bytes], bytes | None]) -> None:
-        """Inject a fault: replace the content of an entry's file, or lose the file if `change` returns None."""
-        generation, name = self._current(), _file_name(entry.serial)
-        with suppress(FileNotFoundError):
-            with generation.open(name) as (read, size_bytes):
-                content = change(read(0, size_bytes))
-            generation.remove(name)
-            if content is not None:
-                generation.write(name, [content])
 
     def _add(self, generation: StoreGeneration, block: KvBlock, used_at: float | None, cleared_at: float) -> bool:
         evicts_until = math.inf if used_at is None else used_at

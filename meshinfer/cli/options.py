@@ -231,7 +231,7 @@ def _model_name(text: str) -> str:
 
 
 def _model_or_path(text: str) -> str:
-    from meshinfer.models.pull import is_path  # noqa: PLC0415 - takes 0.2 s
+    from meshinfer.models.sources.hub_address import is_path  # noqa: PLC0415 - keeps start-up fast
 
     return text if is_path(text) else _model_name(text)
 

@@ -62,8 +62,8 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
     needs_llama = bool(mlx_refusal(header) or gguf_pooling(header))
     card = llama.card_of(header, ModelId(files[0].name), "unknown")
     notes = write_text_files(header, directory)
-    # A hybrid model gets the minimal llama.cpp config, as in earlier releases, because a different config would change
-    # the model's digest. MLX reads the GGUF header instead.
+    # A hybrid model gets the minimal llama.cpp config, because another one would give a new pull a different digest
+    # than stored copies have. MLX reads the GGUF header instead.
     write_json(directory / CONFIG, _llama_config(card) if needs_llama or is_hybrid(header) else mlx_config(header))
     loaded = with_known_pre_tokenizer(header)
     _check_names(files[0].name, loaded, runs_there=needs_llama)

@@ -58,10 +58,10 @@ def find_engine(name: str = DEFAULT_ENGINE) -> Engine:
     """The engine with this name. Its library is not loaded yet.
 
     Raises:
-        BadInput: this version has no such engine.
+        BadInput: there is no such engine.
     """
     if name not in ENGINES:
-        raise BadInput(f"unknown engine {name!r}", expected=" or ".join(ENGINES), do="update meshinfer on this node")
+        raise BadInput(f"unknown engine {name!r}", expected=" or ".join(ENGINES))
     return pkgutil.resolve_name(ENGINES[name])()
 
 

@@ -37,7 +37,7 @@ TEXT_DIRECTORY = "text"
 """The subdirectory of the home that holds the `TextCache`."""
 
 
-def deletion_time_ms(store: ModelStore, model_id: ModelId, known_ms: Iterable[int] = ()) -> int:
+def deletion_time_ms(store: ModelStore, model_id: ModelId, known_ms: Iterable[int]) -> int:
     """A deletion timestamp later than every stored version and all of `known_ms`, even if a clock is wrong."""
     manifest = readable_manifest(store, model_id)
     stored = [*_parts_of(store, model_id), *([manifest.info] if manifest else [])]

@@ -45,7 +45,7 @@ def joint_digest(directory: Path, sha256_by_name: Iterable[tuple[str, str]]) -> 
     """Compute the model digest of `digest_of` from file digests that are already known."""
     state = hashlib.sha256((directory / "config.json").read_bytes())
     for name, sha256 in sha256_by_name:
-        # Skip the MTP head: it affects no output, and the digest must match the one that release 0.6.0 computes.
+        # Skip the MTP head: it affects no output, so a model that gains one keeps its digest and its prefix cache.
         if name != MTP_HEAD:
             state.update(f"\n{name} {sha256}".encode())
     return state.hexdigest()

@@ -167,7 +167,7 @@ class ModelsDirectory:
     If `home` is None, the directory is never reported missing. Methods block.
     """
 
-    def __init__(self, root: Path, home: Path | None = None) -> None:
+    def __init__(self, root: Path, home: Path | None) -> None:
         self.root, self._home = root, home
         self._was_missing = False
 

@@ -74,7 +74,7 @@ def tensors_of_pieces(
         offset += length
 
 
-def read_range(path: Path, offset: int, buffer: memoryview, tensor: DividedTensor | None = None) -> None:
+def read_range(path: Path, offset: int, buffer: memoryview, tensor: DividedTensor | None) -> None:
     """Fill `buffer` from a file.
 
     With `tensor`, `offset` refers to the rank-grouped layout, while the file has the original layout.
@@ -99,7 +99,7 @@ def read_open_range(descriptor: int, offset: int, buffer: memoryview, tensor: Di
     return read_into_at(descriptor, offset, buffer) if tensor is None else _gather(descriptor, tensor, offset, buffer)
 
 
-def write_range(descriptor: int, offset: int, data: memoryview, tensor: DividedTensor | None = None) -> None:
+def write_range(descriptor: int, offset: int, data: memoryview, tensor: DividedTensor | None) -> None:
     """Write `data` to a file that is open for reading and writing. `offset` and `tensor` as for `read_range`."""
     if tensor is None:
         write_at(descriptor, offset, data)

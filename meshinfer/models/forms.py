@@ -195,7 +195,7 @@ def listed_form(alias: str, topology: Topology, at_hand: Collection[ModelId] = (
 
 
 def chosen_on_hub(
-    model_id: ModelId, topology: Topology, describe: Callable[[ModelId], HubModel], engine: str = ""
+    model_id: ModelId, topology: Topology, describe: Callable[[ModelId], HubModel], engine: str
 ) -> ChosenForm | None:
     """Choose a hub repository's default quantisation if it fits, or else the largest quantisation that does.
 

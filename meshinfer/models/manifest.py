@@ -30,7 +30,7 @@ from meshinfer.wire.messages import ModelFile, ModelInfo
 
 FORMAT = 1
 GGUF_FORMAT = 2
-"""Manifest format number of models with GGUF files. Releases that cannot read GGUF reject this number."""
+"""Manifest format number of models with GGUF files."""
 MAX_TEXT_BYTES = 256 * 1024 * 1024
 """Limit for all text files of a model together. The largest tokenizers have 40 MB."""
 

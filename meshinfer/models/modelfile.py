@@ -30,13 +30,13 @@ STORED_KEY = "modelfile"
 RECIPE_FILE = "tokenizer_ollama.json"
 """The file that holds the `OllamaRecipe` of a model from Ollama's store.
 
-Its name starts with `tokenizer` because every release sends such files to the node that handles a request.
+Its name starts with `tokenizer` because such files are sent to the node that handles a request.
 """
 
 OWN_TEMPLATE = "{# The model's own template: #}"
 """Separates a model's own Jinja template from the lines that are prepended to it.
 
-Those lines add an Ollama model's SYSTEM prompt on nodes that run older releases.
+Those lines add an Ollama model's SYSTEM prompt (`models.sources.ollama`).
 """
 WEIGHTS_ONLY = "@weights"
 """Suffix for a model name in FROM that selects only the weights, without the settings. A path implies it."""

@@ -48,7 +48,7 @@ class PartialModel:
     """Whether the model takes the place of a stored version."""
     reusable: Mapping[str, tuple[Path, str]] = field(default_factory=dict[str, tuple[Path, str]], compare=False)
     """Path and SHA-256 of each intact file of the stored version, by file name."""
-    template_notes: list[str] = field(default_factory=list[str], compare=False, kw_only=True)
+    template_notes: list[str] = field(default_factory=list[str], compare=False)
     """Warnings that the GGUF file has no chat template. They are removed from `notes` if one is found elsewhere."""
     notes: list[str] = field(default_factory=list[str], compare=False)
     """Messages about the model for the user. Sources add them."""

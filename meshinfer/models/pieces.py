@@ -87,8 +87,8 @@ class FilePieces:
     rows: Annotated[tuple[Annotated[int, between(0, 127)], ...], sized(0, 2**20)] | msgspec.UnsetType = msgspec.UNSET
     """For each piece, the tensor-parallel slice that it holds, as MAX_ROW_PARTS × slice count + slice index.
 
-    0 marks an undivided piece. The field is unset if all pieces are undivided, so that the index has the same checksum
-    as in earlier releases.
+    0 marks an undivided piece. The field is unset if all pieces are undivided, so that a new index has the same
+    checksum as a stored one. Nodes exchange pieces only if the checksums match.
     """
     divided: Annotated[tuple[DividedTensor, ...], sized(0, 2**16)] | msgspec.UnsetType = msgspec.UNSET
     """The tensors that are split among ranks within each row or expert, in file order. Unset if there are none.

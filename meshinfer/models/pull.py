@@ -46,13 +46,12 @@ from meshinfer.models.sources import choice
 from meshinfer.models.sources.choice import ChangingSource, SharingSource, Source
 from meshinfer.models.sources.directory import BaseModel, file_names, no_base
 from meshinfer.models.sources.followed import followed_source, snapshot_of, source_now
+from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
 from meshinfer.system.file_names import is_absolute, is_network_path, typed_path
 from meshinfer.system.files import is_readable, sizes_below
 from meshinfer.wire.messages import ModelInfo
-
-is_path = choice.is_path
 
 
 def pull(
@@ -159,13 +158,6 @@ def follow(
     if held and held.provenance.follows and (source := source_now(held.provenance.follows, held.digests)):
         job = _Pull(store, watch, describe, False, False, lambda _: None, mesh_extras, 0, source, only_updates=True)
         job.run(model_id, source.path if is_absolute(held.origin) else held.origin)
-
-
-def source_for(
-    what: str, store: ModelStore, as_id: str | None = None, wheel: Path | None = None, local: bool = True
-) -> Source:
-    """The `Source` that supplies the files for the model name or path `what`. The arguments are as for `pull`."""
-    return choice.source_at(*choice.locate(what, store, as_id, local=local), wheel)
 
 
 @dataclass(frozen=True, slots=True)

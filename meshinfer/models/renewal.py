@@ -178,8 +178,7 @@ def renew_all(store: ModelStore, watch: ProgressObserver, describe: Describe = d
     return tuple(renewed)
 
 
-async def keep_renewed(store: ModelStore, parts: PartStore | None = None) -> None:
+async def keep_renewed(store: ModelStore, parts: PartStore) -> None:
     """Run `renew_parts` and `renew_all` in a thread. The thread ends soon after this is cancelled."""
-    if parts is not None:
-        await trio.to_thread.run_sync(renew_parts, parts, abandon_on_cancel=True)
+    await trio.to_thread.run_sync(renew_parts, parts, abandon_on_cancel=True)
     await trio.to_thread.run_sync(renew_all, store, cancellable(ProgressObserver()), abandon_on_cancel=True)

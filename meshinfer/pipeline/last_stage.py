@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, find_engine, needs_history
+from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, needs_history
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
 from meshinfer.pipeline.speculation.draft_acceptance import verified_samples
 from meshinfer.wire.images import with_placeholders
@@ -95,13 +95,13 @@ class LastStage:
         send: SendRecord,
         vocab_size: int,
         max_sessions: int,
+        sampler: Sampler,
         grammars: Grammars | None = None,
-        sampler: Sampler | None = None,
     ) -> None:
-        """Without `grammars`, sessions that have a grammar are refused. Without `sampler`, the default engine samples."""
+        """Without `grammars`, sessions that have a grammar are refused."""
         self._send = send
         self._grammars = grammars
-        self._sampler = sampler or find_engine().sampler()
+        self._sampler = sampler
         self._vocab_size = vocab_size
         self._max_sessions = max_sessions
         self._sessions: dict[int, _Session] = {}

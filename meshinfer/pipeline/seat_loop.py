@@ -169,7 +169,7 @@ class SeatLoop:
         )
         self._scheduler = self._new_scheduler() if own == 0 else None
         self._last_stage = (
-            LastStage(self._send_record, stage.vocab_size, load.placement.slots, grammars, stage.sampler)
+            LastStage(self._send_record, stage.vocab_size, load.placement.slots, stage.sampler, grammars)
             if own == stages[last][0]
             else None
         )

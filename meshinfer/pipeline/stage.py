@@ -42,12 +42,6 @@ from meshinfer.wire.frames import Tensor
 from meshinfer.wire.images import MAX_BIDIRECTIONAL_TOKENS, PromptImage, check_ids
 from meshinfer.wire.steps import MAX_STORED, CacheOperation, DiskRestore, Kept, Part, StepControl, Stored
 
-_CAN_READ = 1 << 30
-"""A flag in the lengths that tensor ranks exchange: this rank supports disk cache lookups.
-
-Ranks of earlier releases do not set it.
-"""
-
 
 class PipelineStage(EngineStage):
     """Runs the steps of one seat. A subclass sets the attributes of `EngineStage` before it calls this constructor.
@@ -241,7 +235,8 @@ class PipelineStage(EngineStage):
         self._apply(control)
         number, trace = self._one_session(control)
         ids = tokens.tolist()[0]
-        if self._attach_from_memory(number, trace, ids) and control.looks_on_disk:
+        self._attach_from_memory(number, trace, ids)
+        if control.looks_on_disk:
             trace.lookup = DiskLookup(ids, len(ids) - 1, salt=trace.salt)
         return self._report(number, trace)
 
@@ -327,15 +322,15 @@ class PipelineStage(EngineStage):
 
     # --- the lookup -----------------------------------------------------------------------------
 
-    def _attach_from_memory(self, number: int, trace: Trace, tokens: list[int]) -> bool:
-        """Attach the longest cache hit common to all tensor ranks. Return whether they all support disk lookups."""
+    def _attach_from_memory(self, number: int, trace: Trace, tokens: list[int]) -> None:
+        """Attach the longest cache hit common to all tensor ranks."""
         kept = self.sessions.recall(tokens, trace.salt)
         usable = kept.usable_length(tokens) if kept else 0
         while kept and (allowed := hit_end(trace.images, usable)) < usable:
             usable = kept.reachable(allowed)
         common = self.least_of_ranks(usable)
         can_go_back = not common or (kept is not None and kept.reachable(common) == common)
-        can_read, length = divmod(self.least_of_ranks(_CAN_READ + common if can_go_back else 0), _CAN_READ)
+        length = self.least_of_ranks(common if can_go_back else 0)
         cache = kept.caches if kept and length else self.new_cache()
         if kept and length:
             trace.tokens, trace.log = kept.tokens, kept.log
@@ -344,7 +339,6 @@ class PipelineStage(EngineStage):
                 kept.snapshots[length].restore(cache)
         del kept  # Drop this reference, so that evictions can free the cache entry's other snapshots.
         self._attach(number, trace, cache, length)
-        return bool(can_read)
 
     def _attach(self, number: int, trace: Trace, cache: SequenceCache, length: int) -> None:
         self.attach(number, cache, length, trace.batch)

@@ -104,7 +104,7 @@ class MtpCard:
     spans: Annotated[tuple[tuple[Annotated[str, sized(1, 200)], Count, Count], ...], sized(0, MAX_MTP_SPANS)] = ()
     """The (file, start, end) byte ranges of the head's tensors.
 
-    They are listed here because the index of file pieces marks them as unused, for compatibility with earlier releases.
+    They are listed here because the index of file pieces marks them as unused, and stored indexes must keep their checksums.
     """
     separate_for: Annotated[tuple[Annotated[str, sized(1, 64)], ...], sized(0, 16)] = ()
     """For a head published as a separate repository, the model types that can use it as their draft model."""

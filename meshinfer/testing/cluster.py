@@ -90,7 +90,7 @@ class SimNode:
 
     @property
     def block_store(self) -> BlockStore:
-        """The node's prefix cache on disk, which survives a restart. `BlockStore.tamper` damages or loses a block."""
+        """The node's prefix cache on disk, which survives a restart."""
         return self.serving.this_node.block_store
 
     def instances(self) -> tuple[Instance, ...]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Literal, TypedDict
 
 import msgspec
 
@@ -34,7 +34,7 @@ class _Table(TypedDict):
 
 
 class _TemplateFacts(TypedDict):
-    """Wire schema of `TextSide.template_facts`. New fields must be optional, as peers may run other releases."""
+    """Wire schema of `TextSide.template_facts`."""
 
     stop_token_ids: tuple[int, ...]
     infill_stop_ids: tuple[int, ...]
@@ -42,9 +42,9 @@ class _TemplateFacts(TypedDict):
     vocab_size: int
     answers_in_channels: bool
     has_chat_template: bool
-    prints_date: NotRequired[bool]
-    has_bare_template: NotRequired[bool]
-    template_notes: NotRequired[dict[str, str]]
+    prints_date: bool
+    has_bare_template: bool
+    template_notes: dict[str, str]
     usual_sampling: dict[str, int | float | tuple[tuple[int, float], ...]]
     call_format: dict[str, Any]
     has_unknown_call_format: bool
@@ -78,7 +78,6 @@ class PeerText(DelegatedText):
         self._adopt(self._ask("plain_facts"))
 
     def _ask(self, name: str, *arguments: Any, **options: Any) -> Any:
-        options.pop("cache_salt", None)  # Nodes of earlier releases reject this option.
         reply = self._exchange(_encoded((name, arguments, options)))
         outcome, value = _validated(_decoded(reply), tuple[Literal["result", "too long", "error"], Any])
         kinds = {"result": _RESULTS[name], "too long": tuple[int, int], "error": str}

@@ -32,19 +32,19 @@ class StepsInFlight:
     """True if memory for attention scores limits no stage, so prefill chunks need not shrink as the context grows."""
     compile_seconds: Annotated[float, finite(0)] = 0.0
     """How much longer than usual a step may take, because stages compile kernels for it."""
-    chunk_halvings: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
+    chunk_halvings: Annotated[int, at_least(0)] = 0
     """How many times to halve prefill chunks: the highest `NodeCard.gpu_interruptions` among the seats' nodes."""
-    weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
+    weight_bytes: Annotated[int, at_least(0)] = 0
     """Total size of all stages' weights. The first steps after idling may have to page them in."""
-    chunk_cost: ChunkCost = field(default_factory=ChunkCost, kw_only=True)
-    speculates: bool = field(default=True, kw_only=True)
+    chunk_cost: ChunkCost = field(default_factory=ChunkCost)
+    speculates: bool = True
     """False if a node of the instance has switched speculative decoding off."""
-    prompt_padding: Annotated[int, at_least(0)] | None = field(default=None, kw_only=True)
+    prompt_padding: Annotated[int, at_least(0)] | None = None
     """The most padding, in tokens, that a short prompt may add to a prefill step that it shares with others.
 
     With 0, only prompts of equal length share a step. With None, none do.
     """
-    first_use_seconds: Annotated[float, finite(0)] = field(default=0.0, kw_only=True)
+    first_use_seconds: Annotated[float, finite(0)] = 0.0
     """Replaces a lower `compile_seconds` for the first step of each shape."""
 
 
@@ -81,9 +81,9 @@ class LoadSeat:
     """The directory of the node's prefix cache on disk. Empty if the node has none."""
     is_standby: bool = False
     """Whether the runner is a standby, which warms up but opens no channels until a `Rebind`."""
-    weight_bytes: Annotated[int, at_least(0)] = field(default=0, kw_only=True)
+    weight_bytes: Annotated[int, at_least(0)] = 0
     """Size of the weights of the seat's stage, summed over all tensor ranks."""
-    holds_scores: bool = field(default=True, kw_only=True)
+    holds_scores: bool = True
     """Whether memory for attention scores limits this seat's prefill chunks.
 
     For the instance as a whole, see `StepsInFlight.fuses_attention`.

@@ -43,7 +43,7 @@ def packing_of(kind: str) -> Packing | None:
     """The format of weights of `kind`; None for floats.
 
     Raises:
-        BadInput: this build does not know `kind`, which may come from another node's card.
+        BadInput: `kind` is unknown.
     """
     if kind in FLOAT_KINDS:
         return None
@@ -111,7 +111,7 @@ class LayerShape:
         return shape.with_recurrences(recurrences)
 
     def with_recurrences(self, names: Iterable[str]) -> LayerShape:
-        """This shape with further recurrences. Those that this build does not know are left out."""
+        """This shape with further recurrences. Names that are not in `RECURRENCES` are left out."""
         return replace(self, recurrences=tuple(sorted({*self.recurrences, *names}.intersection(RECURRENCES))))
 
     def __str__(self) -> str:

@@ -6,8 +6,8 @@ step against its own sessions (`pipeline.stage`). The last stage acknowledges ev
 the progress of the pipeline; the acknowledgement of a decode step contains the tokens.
 
 **Batch layout.** The first stage also numbers each padded batch cache, and sends the operations on them (the *cache
-log*). These operations carry no information beyond the rows, but MLX stages of earlier releases require them. Only
-`engine.mlx.caches.kv_cache` applies them.
+log*). MLX's stages apply them (`engine.mlx.caches.kv_cache`), so that all of them pad alike, and the first stage
+can count the padding against the KV pool. llama.cpp pads nothing, and follows only `trim`.
 
 **Prefix cache** (`pipeline.caching.resume`). Stages may have KV caches that are valid for the first tokens of a new
 session. Such a cache comes either from the same session before a repair, or from an earlier session.
@@ -47,25 +47,20 @@ SnapshotPositions = Annotated[tuple[Position, ...], sized(0, 64)]
 class CacheOperation:
     """An operation on a cache. Most names are those of mlx-lm (`mlx_lm.models.cache`).
 
-    Only first stages of earlier releases send `prepare` and `finalize`.
-
     new: create an empty cache for one sequence.
     merge: batch the sequences of `sources` into a new cache.
     copy: copy `sources[0]` into a new cache.
     extend: append the rows of `sources[0]`.
     filter: keep only `rows`, in this order.
-    prepare: the next tokens are padded on the right; `rows` are the true lengths, `padding` the added ones.
-    finalize: end the padding.
     cut: truncate the cache of one sequence to `rows[0]` tokens; it must hold at least that many.
     trim: drop the last `rows[n]` tokens of row n, which are rejected draft tokens.
     free: delete the cache.
     """
 
-    kind: Literal["new", "merge", "copy", "extend", "filter", "prepare", "finalize", "cut", "trim", "free"]
+    kind: Literal["new", "merge", "copy", "extend", "filter", "cut", "trim", "free"]
     cache: CacheNumber
     sources: Annotated[tuple[CacheNumber, ...], sized(0, MAX_ROWS)] = ()
     rows: Rows = ()
-    padding: Rows = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,25 +188,17 @@ class StepControl:
 
     Only a stage that computes receives activations. Empty for a normal step, in which all stages compute.
     """
-    asks_for_kept: bool = False
-    """A legacy query for cached sequences, which earlier releases set in their first step. It gets an empty reply."""
     feeds_head: bool = False
     """The last stage gives the hidden states of the step's only session to the model's MTP head (`pipeline.speculation.mtp`)."""
     wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
     """Number of draft tokens that the MTP head should propose for the session's next step."""
     looks_on_disk: bool = False
-    """Whether a prefix cache lookup also checks the disk and reports `Kept.stored`.
-
-    Earlier releases drop both fields.
-    """
+    """Whether a prefix cache lookup also checks the disk and reports `Kept.stored`."""
     restore: DiskRestore | None = None
     saves_states: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
     """Sessions of which the stages write a rolling snapshot to disk (`pipeline.caching.rolling_snapshots`)."""
     skips_states: Annotated[tuple[SessionNumber, ...], sized(0, 2 * MAX_ROWS)] = ()
-    """Sessions whose state is not written to disk when they end or reach a planned snapshot.
-
-    Earlier releases ignore this field and write the state anyway.
-    """
+    """Sessions whose state is not written to disk when they end or reach a planned snapshot."""
     scored_ids: Annotated[tuple[TokenId, ...], sized(0, MAX_SCORED_TOKENS)] = ()
     """The target tokens for prompt scoring: for each token of this prefill chunk, the prompt's next token.
 
@@ -261,11 +248,9 @@ class StepAnswer:
     """
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
     """Each stage's report after a prefix cache lookup, or the collected reports after a `DiskRestore`."""
-    kept_sequences: Annotated[tuple[Annotated[tuple[TokenId, ...], sized(0, 2**22)], ...], sized(0, MAX_ROWS)] = ()
-    """The cached token sequences with which earlier releases reply to `asks_for_kept`. This release sends none."""
     draft_tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_DRAFTS)] = ()
     """The draft tokens that the MTP head proposes to follow `tokens`."""
     draft_seconds: Annotated[float, finite(0)] = 0.0
     """Time that the MTP head took to propose `draft_tokens`."""
     draft_confidences: Annotated[tuple[Annotated[float, finite(0)], ...], sized(0, MAX_DRAFTS)] = ()
-    """The MTP head's probability for each of `draft_tokens`. Earlier releases send none."""
+    """The MTP head's probability for each of `draft_tokens`."""

@@ -105,7 +105,7 @@ class Steps:
                 [CacheOperation("copy", rows, (1,)), *[CacheOperation("extend", rows, (1,))] * (rows - 1)], {}
             )
         tokens = mx.array(self._random.integers(100, 30_000, (rows, count), np.int32))
-        cache = self._caches.cache_for(rows, [1] * rows, count)
+        cache = self._caches.cache_for(rows, [1] * rows)
         with self._caches.stepping(rows, (count - 1) * samples):
             logits = self._captured.run(rows, tokens, (), cache) if count == 1 else self._captured.drop(rows)
             if logits is None:

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.interface import find_engine
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.pipeline.grammars import GrammarPrepared, GrammarProcess
 from meshinfer.text.grammar.compiler import grammar_of
@@ -66,7 +67,7 @@ def measure(model: Path, tokens: int, layers_seconds: float) -> dict[str, float]
     mail: queue.Queue[GrammarPrepared] = queue.Queue()
     runner = (sys.executable, "-P", "-m", "meshinfer.runner", "grammar", "--fd", "{fd}", "--vocabulary", str(size))
     grammars = GrammarProcess((*runner, str(model)), mail.put)
-    stage = LastStage(lambda *_: True, size, 16, grammars)
+    stage = LastStage(lambda *_: True, size, 16, find_engine().sampler(), grammars)
     logits = [mx.random.normal((1, size)) for _ in range(16)]
     mx.eval(logits)
     result: dict[str, float] = {}

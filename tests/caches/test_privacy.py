@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from meshinfer.caches.limits import CacheLimits
 from meshinfer.caches.privacy import FILE_NAME, CachePrivacy
-from meshinfer.caches.store import BlockStore, CacheLimits
+from meshinfer.caches.store import BlockStore
 from meshinfer.topology.cache_rules import CacheRules
 
 

@@ -13,9 +13,12 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.blocks import BlockNames, KvBlock
-from meshinfer.caches.store import BlockStore, CacheLimits, ModelUsage
+from meshinfer.caches.index import ModelUsage
+from meshinfer.caches.limits import CacheLimits
+from meshinfer.caches.store import BlockStore
 from tests import examples
 from tests.caches.store_kit import BLOCK_BYTES, KIND, LAYERS, Clock, block, conversation, put_chain, reach
+from tests.tools.damaged_blocks import damage_block
 
 FIRST = conversation(1).name(128)
 OTHER_MODEL = replace(KIND, model_id=ModelId("owner/other"), model_digest="e" * 64)
@@ -185,7 +188,7 @@ def test_a_damaged_block_is_deleted_and_can_be_stored_again(store: BlockStore, d
     put_chain(store, conversation(1, 2))
     first, second = store.entries(KIND.model_digest, LAYERS)
     of_second: list[bytes] = []
-    store.tamper(second, lambda content: of_second.append(content) or content)
+    damage_block(store, second, lambda content: of_second.append(content) or content)
     changes = {
         "lost": lambda _: None,
         "empty": lambda _: b"",
@@ -196,7 +199,7 @@ def test_a_damaged_block_is_deleted_and_can_be_stored_again(store: BlockStore, d
         "payload": lambda content: content[:-1] + bytes([content[-1] ^ 1]),
         "swapped": lambda _: of_second[0],
     }
-    store.tamper(first, changes[damage])
+    damage_block(store, first, changes[damage])
     assert store.read(KIND, FIRST, LAYERS) is None
     assert reach(store, conversation(1)) == 0
     assert store.put(block(FIRST))

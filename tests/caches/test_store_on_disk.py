@@ -19,7 +19,8 @@ from unittest.mock import Mock
 import pytest
 
 from meshinfer.caches import block_file, storage
-from meshinfer.caches.store import BlockStore, CacheLimits
+from meshinfer.caches.limits import CacheLimits
+from meshinfer.caches.store import BlockStore
 from tests.caches.store_kit import (
     BLOCK_BYTES,
     KIND,

@@ -24,11 +24,13 @@ from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find
 from meshinfer.models.formats.gguf import read_model_header
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.draft_length import DraftLength
 from meshinfer.pipeline.speculation.mtp import with_draft_tokens
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.pipeline.speculation.speculative import Drafting
+from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.testing.exact_answers import exact_token
 from meshinfer.testing.exact_engine import ExactEngine
@@ -38,7 +40,7 @@ from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.speed_probe import LayerShape
-from meshinfer.wire.steps import StepControl
+from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests.engine.block_kit import export_chain, import_chain, of_layers
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model, write_predicting_gguf
 from tests.engine.mlx.mtp_kit import write_checkpoint
@@ -510,9 +512,15 @@ def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeyp
     fix_draft_length(monkeypatch, 4)
     draft, prompt = Pipeline(model, (), drafts=True).stages[0].draft, PROMPT[:8]
     assert draft is not None
-    drafting, record, expected = Drafting(draft, is_alone=True), wanted(1, prompt, 20, GREEDY), model.greedy(prompt, 6)
+    drafting, record, expected = (
+        Drafting(draft, is_alone=True, times=StepTimes()),
+        wanted(1, prompt, 20, GREEDY),
+        model.greedy(prompt, 6),
+    )
     assert drafting.guess(1, record, prompt) == expected[:4]
-    drafting.answered(1, 1, None)  # the pool had room for one draft token
+    control = StepControl(cache=1, rows=((1, len(prompt) - 1, 2),), samples=True)  # room for only one draft token
+    answer = StepAnswer(tuple(SampledToken(1, token) for token in expected[:2]))
+    drafting.verified(PendingStep(1, control, 0.0, 0.0), answer, None)
     assert drafting.guess(1, record, [*prompt, *expected[:2]]) == expected[2:]
 
 
@@ -528,7 +536,7 @@ def test_a_draft_model_that_fails_pauses(
     fix_draft_length(monkeypatch, 4)
     monkeypatch.setattr(draft, method, fail)
     for _ in range(2):
-        drafting = Drafting(draft, is_alone=False)
+        drafting = Drafting(draft, is_alone=False, times=StepTimes())
         drafting.read(1, prompt)
         assert not drafting.guess(1, wanted(1, prompt, 20, GREEDY), prompt)
         assert drafting.is_pausing
@@ -543,5 +551,5 @@ def test_catching_up_after_a_pause_does_not_count_as_drafting(monkeypatch: pytes
     monkeypatch.setattr("meshinfer.pipeline.speculation.speculative.time", clock)
     fix_draft_length(monkeypatch, 1)
     monkeypatch.setattr(DraftLength, "drafted", lambda *args: seconds.append(args[-1]))
-    assert Drafting(draft, is_alone=False).guess(1, wanted(1, prompt, 20, GREEDY), prompt)
+    assert Drafting(draft, is_alone=False, times=StepTimes()).guess(1, wanted(1, prompt, 20, GREEDY), prompt)
     assert seconds == [1]

@@ -15,6 +15,7 @@ from meshinfer.wire.steps import StepControl
 from tests.engine.test_conformance import SUBJECTS, WITH_STATE, Model, Pipeline
 from tests.pipeline.pipeline_kit import GREEDY
 from tests.pipeline.resume_kit import wanted
+from tests.tools.damaged_blocks import damage_block
 
 PROMPT = [7 * index % 89 + index // 89 for index in range(310)]
 OTHER = [5, 6, 7, 8] * 3
@@ -54,7 +55,7 @@ def test_a_restore_replaces_a_hit_in_memory_or_returns_to_it(name: str, is_damag
     Storing(model, (4,), store).run(stored(2, PROMPT[:300], 1))
     for entry in store.entries("digest", range(model.layers)) if is_damaged else ():
         if entry.name.end == 256:
-            store.tamper(entry, lambda _: None)
+            damage_block(store, entry, lambda _: None)
     record = stored(4, PROMPT, 6)
     assert pipeline.run(stored(3, OTHER, 20), record) == [model.greedy(OTHER, 20), model.greedy(PROMPT, 6)]
     assert any(step.restore for step in pipeline.steps)

@@ -18,12 +18,12 @@ TELL = "import json, os; print(json.dumps([os.getsid(0) == os.getpid(), sorted(o
 
 @pytest.mark.posix("Windows has consoles instead of sessions: tests/system/test_windows_processes.py")
 def test_a_session_of_its_own_and_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in (*SECRET_VARIABLES, "MESHINFER_BLAS"):
+    for name in (*SECRET_VARIABLES, "MESHINFER_KERNELS"):
         monkeypatch.setenv(name, "x")
     told = subprocess.check_output([sys.executable, "-c", TELL], **child_options())
     leads_its_session, variables = json.loads(told)
     assert leads_its_session
-    assert "MESHINFER_BLAS" in variables, "settings reach it"
+    assert "MESHINFER_KERNELS" in variables, "settings reach it"
     assert SECRET_VARIABLES.isdisjoint(variables)
 
 

@@ -22,8 +22,9 @@ from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.models.catalogue import ALL_KNOWN, KNOWN, catalogue, not_in_mesh, parse_model_name, resolve
 from meshinfer.models.progress import CHUNK_BYTES, Progress, ProgressObserver, Stopped
-from meshinfer.models.pull import pull, source_for
+from meshinfer.models.pull import pull
 from meshinfer.models.sources import local_files
+from meshinfer.models.sources.choice import Source, locate, source_at
 from meshinfer.models.sources.directory import DirectorySource
 from meshinfer.models.sources.gguf import GgufSource
 from meshinfer.models.sources.hub import HubSource
@@ -32,6 +33,10 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system.files import alias
 from tests.tools.real_agents.machines import needs_root
 from tests.tools.tiny_model import describe_tiny, safetensors_bytes, write_tiny_model
+
+
+def source_for(what: str, store: ModelStore, as_id: str | None = None) -> Source:
+    return source_at(*locate(what, store, as_id, local=True))
 
 
 def ignore(_: Progress) -> None:

@@ -24,7 +24,8 @@ from meshinfer.models.disk import disk_errors
 from meshinfer.models.formats.config import write_json
 from meshinfer.models.manifest import check_info
 from meshinfer.models.parts import PartStore
-from meshinfer.models.pull import is_path, pull
+from meshinfer.models.pull import pull
+from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.store import ModelStore
 from meshinfer.system import files, host
 from meshinfer.transport.home_lock import note_api, one_agent

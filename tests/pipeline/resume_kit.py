@@ -200,7 +200,7 @@ class FragilePipeline:
         return 1000 + self.steps / 1000
 
     def _link(self, origin: Origin) -> None:
-        self.tail = LastStage(origin.hear, self.stages[-1].vocab_size, CONCURRENCY)
+        self.tail = LastStage(origin.hear, self.stages[-1].vocab_size, CONCURRENCY, self.stages[-1].sampler)
         self.head = FirstStage(self.load, self.stages[0], self._run_step, lambda _seconds: False, self.clock)
         for stepper in self.stages:
             stepper.sessions.count_down(0.0)

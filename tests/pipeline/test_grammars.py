@@ -15,6 +15,7 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.interface import find_engine
 from meshinfer.pipeline.grammars import REMEMBERED_SECONDS, GrammarPrepared, GrammarProcess, were_used
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.text.grammar.compiler import grammar_of
@@ -50,7 +51,7 @@ class Last:
         command = (sys.executable, "-m", "meshinfer.runner", "grammar", "--fd", "{fd}", "--vocabulary", str(self.size))
         self.grammars = GrammarProcess((*command, str(text)), self.mail.put)
         self.heard: dict[str, list[RunnerRecord]] = {}
-        self.stage = LastStage(self.hear, self.size, 4, self.grammars)
+        self.stage = LastStage(self.hear, self.size, 4, find_engine().sampler(), self.grammars)
         self.numbers = 0
         self.begun: set[int] = set()
 

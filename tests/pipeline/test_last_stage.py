@@ -9,6 +9,7 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.interface import find_engine
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.wire.records import RunnerRecord, Sampling, SessionFailed, Token
 from meshinfer.wire.steps import SampledToken, SessionStart, StepControl
@@ -51,7 +52,7 @@ def origins() -> Origins:
 
 @pytest.fixture
 def tail(origins: Origins) -> LastStage:
-    return LastStage(origins.send, VOCABULARY, max_sessions=3)
+    return LastStage(origins.send, VOCABULARY, max_sessions=3, sampler=find_engine().sampler())
 
 
 def sampling(*numbers: int, **changed: Any) -> StepControl:

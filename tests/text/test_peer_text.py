@@ -21,7 +21,8 @@ def test_it_has_the_same_facts_and_tokens(kind: str, tmp_path: Path):
     model = TextModel.load(tmp_path)
     peer = PeerText(partial(reply_to, model=model))
     assert peer.for_answers() | {"_token_bytes": None} == model.for_answers() | {"_token_bytes": None}
-    ids = peer.render_chat(CHAT)
+    ids = peer.render_chat(CHAT, cache_salt="key")
+    assert {salt for salt, _ in model._cache._ids} == {"key"}
     assert (ids, peer.prompt_text(ids)) == (model.render_chat(CHAT), model.prompt_text(ids))
     assert list(peer.encode_pairs("a", ["he"], 999)) == model.encode_pairs("a", ["he"], 999)
     assert peer.breaker_bits(("a",)) == model.breaker_bits(("a",))

@@ -27,8 +27,9 @@ from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Unkn
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId, digest_hex, instance_id_for
 from meshinfer.base.units import GIB, MIB, format_bytes
 from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
+from meshinfer.caches.limits import CacheLimits
 from meshinfer.caches.privacy import CachePrivacy
-from meshinfer.caches.store import BlockStore, CacheLimits
+from meshinfer.caches.store import BlockStore
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.progress import Progress
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, VisionCard

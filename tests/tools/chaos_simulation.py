@@ -62,6 +62,7 @@ from tests.tools.chaos import (
     Wakes,
     faults_not_made,
 )
+from tests.tools.damaged_blocks import damage_block
 from tests.tools.machine_cards import as_gguf, with_mixed_engines
 from tests.tools.roles import Roles
 
@@ -561,7 +562,7 @@ class _Run:
             store.set_limits(replace(store.limits, max_bytes=1))
         elif entries := store.entries(model.digest, range(model.layer_count)):
             for entry in self.rng.sample(entries, -(-len(entries) // 2)):
-                store.tamper(entry, harm)
+                damage_block(store, entry, harm)
         else:
             self.made.remove(fault)
 

@@ -284,7 +284,7 @@ def pull_model(
     from meshinfer.cli.model_files.forms import with_form
     from meshinfer.cli.model_files.pulled_names import keep_name
     from meshinfer.models.catalogue import alias_of, open_alias
-    from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.hub_address import is_path
     from meshinfer.models.sources.quantisations import split_tag
 
     update_selected(None, home)
@@ -361,7 +361,7 @@ def _spread(
     """
     from meshinfer.cli.agents.model_choice import whole_model
     from meshinfer.models.catalogue import parse_model_name
-    from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.hub_address import is_path
     from meshinfer.models.sources.other_stores import find_model
 
     api = api_of(home)

@@ -149,7 +149,7 @@ def _path_in(modelfile: Modelfile, folder: Path) -> Path | None:
     """The local file or folder in the Modelfile's FROM line, or None if FROM gives a model name."""
     from meshinfer.models.formats.filenames import CONFIG
     from meshinfer.models.formats.gguf import is_gguf
-    from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.hub_address import is_path
 
     named = typed_path(modelfile.base, folder)
     path = (folder / named).absolute()

@@ -26,7 +26,7 @@ from meshinfer.cli.output.terminal import Steps, err, home_option
 from meshinfer.mesh.address_book import AddressBook
 from meshinfer.models.catalogue import alias_of, is_alias, open_alias
 from meshinfer.models.ollama_names import is_of_ollama
-from meshinfer.models.pull import is_path
+from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.sources.other_stores import find_model, found_models
 from meshinfer.transport.home_lock import agent_runs, api_of
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE

@@ -17,7 +17,7 @@ from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.cli.output.terminal import warn
 from meshinfer.models.catalogue import ALL_KNOWN, FORMS, open_alias, resolve
 from meshinfer.models.companions import missing_companion
-from meshinfer.models.pull import is_path
+from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.planning.files.model_form import GGUF_FORM
 from meshinfer.planning.model_card import ModelCard

@@ -11,7 +11,7 @@ from meshinfer.cli.agent_client import NoAgent
 from meshinfer.cli.agents.agent_lookup import mesh_names
 from meshinfer.cli.agents.model_choice import id_or_name, whole_model
 from meshinfer.models.catalogue import alias_of
-from meshinfer.models.pull import is_path
+from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.sources.quantisations import split_tag
 from meshinfer.serving.records.files import stamped, write_records
 from meshinfer.transport.home_lock import api_of

@@ -168,7 +168,7 @@ def _downloaded_once(
     """
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.progress import Stopped, TransferMeter
-    from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.hub_address import is_path
     from meshinfer.models.sources.other_stores import find_model
     from meshinfer.serving.model_files.single_download import POLL_SECONDS, leading_node
 
@@ -236,7 +236,7 @@ def _from_mesh(
     from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.cli.agents.model_choice import whole_model
     from meshinfer.models.progress import Progress
-    from meshinfer.models.pull import is_path
+    from meshinfer.models.sources.hub_address import is_path
 
     if api is None or is_path(what):
         return None

@@ -53,7 +53,7 @@ class MtmdEncoder:
     """
 
     def __init__(
-        self, directory: Path, layers: LayerRange, offload: Offload, files_pending: Callable[[], bool] = lambda: False
+        self, directory: Path, layers: LayerRange, offload: Offload, files_pending: Callable[[], bool]
     ) -> None:
         self._directory, self._layers, self._offload, self._files_pending = directory, layers, offload, files_pending
         self._resources = ExitStack()

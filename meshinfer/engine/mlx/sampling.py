@@ -18,16 +18,12 @@ import mlx.core as mx
 import numpy as np
 from mlx_lm.sample_utils import make_logits_processors
 
-from meshinfer.engine import cpu_sampling, interface, sampling_filters
 from meshinfer.engine.cpu_sampling import BLOCK, checked_size, noise_count, not_numbers, sample_rows, token_seed
-from meshinfer.engine.interface import Sample, SampleInput
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
 from meshinfer.engine.mlx.graph_sampling import random_choice, weights_of
 from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.sampling_filters import applies_xtc, latest, token_flags, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
-
-check_ids, needs_history, Row = cpu_sampling.check_ids, interface.needs_history, sampling_filters.Row
-"""Aliases for names that earlier releases exported from this module."""
 
 _WHOLE_HISTORY = 2**30
 """A context size that makes penalties cover the whole history. mlx-lm's default is 20 tokens."""

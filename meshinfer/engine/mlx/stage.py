@@ -88,7 +88,7 @@ class Stage:
         """Storage format of keys and values. Changing it invalidates caches that were filled in another format."""
         self._early_counts: tuple[int, ...] = (*_FIRST_PARTS, *range(PART_LAYERS, end - start, PART_LAYERS))
         """Layer counts at which an early-submission hook has yet to be installed."""
-        self._submit: Callable[[list[mx.array]], None] | None = None
+        self._submit: Callable[[list[mx.array]], None] = mx.async_eval
         if any(is_overridden(layer) for layer in layers_of(model)):
             raise NotSplittable("this model is a stage already", expected="a freshly loaded model")
         self.recurrences = Recurrences.probe(model)
@@ -141,10 +141,10 @@ class Stage:
             layer, before = self._classes.pop()
             layer.__class__ = before
 
-    def allow_early_submission(self, submit: Callable[[list[mx.array]], None] | None = None) -> None:
+    def allow_early_submission(self, submit: Callable[[list[mx.array]], None]) -> None:
         """Install the layer hooks that steps with `submits_early=True` need. Other steps are unaffected.
 
-        `submit` is called with the outputs of each part but the last, instead of `mx.async_eval`.
+        `submit` is called with the outputs of each part but the last.
         """
         layers, counts = layers_of(self.model), self._early_counts
         self._early_counts, self._submit = (), submit
@@ -327,7 +327,7 @@ class Stage:
             outputs = original(layer, *args, **kwargs)
             if wanted and self._step.submits_early:
                 arrays = list(arrays_in(outputs))
-                (self._submit or mx.async_eval)([arrays[output] for output in wanted])
+                self._submit([arrays[output] for output in wanted])
             return outputs
 
         return call

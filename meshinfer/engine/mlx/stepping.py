@@ -298,7 +298,7 @@ class MlxStage(PipelineStage):
         if control.parts:
             return self._run_resumed(control, tokens, carried)
         numbers, length = [number for number, _, _ in control.rows], tokens.shape[1]
-        cache = self.caches.cache_for(control.cache, numbers, length)
+        cache = self.caches.cache_for(control.cache, numbers)
         self._is_in_step = True
         try:
             with self.caches.stepping(control.cache, length - 1 if control.samples else 0):
@@ -310,7 +310,7 @@ class MlxStage(PipelineStage):
             self._is_in_step = False
             raise ProtocolError(str(error)) from error
         self._is_in_step = False
-        self.caches.ran(control.cache, numbers, length)
+        self.caches.ran(control.cache, numbers)
         self._decodes.pop(control.cache, None)
         if control.samples:
             self._decodes[control.cache] = numbers
@@ -417,7 +417,7 @@ class MlxStage(PipelineStage):
         if self._builds_ahead and self._decodes and not self._next:
             number, sessions = next(iter(self._decodes.items()))
             if not self._captured.can_capture(len(sessions)):
-                cache = self.caches.cache_for(number, sessions, 1)
+                cache = self.caches.cache_for(number, sessions)
                 self._next = NextStep(self.stage, cache, len(sessions), self._decode_images(sessions))
 
     def _take_next(self, control: StepControl | None = None) -> NextStep | None:

@@ -151,8 +151,7 @@ def _not_applicable(where: str, what: str) -> BadInput:
 def record_adapter(directory: Path, settings: AdapterSettings) -> None:
     """Register the adapter, whose tensors are in `directory`, in the model's config and index."""
     write_json(directory / CONFIG, read_json(directory / CONFIG) | {ADAPTER: msgspec.to_builtins(settings)})
-    # List the adapter in the index, so that an earlier release refuses the model. It would ignore an unlisted file, and
-    # run without the adapter.
+    # List the adapter in the index, as stored models do. Copies count as one model only if all files are equal.
     if weight_map := read_weight_map(directory):
         own = {tensor.name: STORED_ADAPTER for tensor in read_tensor_headers(directory / STORED_ADAPTER)}
         write_json(directory / WEIGHTS_INDEX, {"weight_map": own | weight_map})

@@ -24,8 +24,7 @@ PROJECTOR = "mmproj.gguf"
 MTP_HEAD = "mtp.gguf.txt"
 """File name of a GGUF model's separate MTP head (`models.formats.gguf_mtp`).
 
-The suffix `.txt` is for nodes that run release 0.6.0. They refuse a model with an additional `.gguf` file, but copy a
-`.txt` file without reading it.
+It is a GGUF file. The suffix stays, because stored manifests and piece indexes contain the name.
 """
 JINJA_FILE = "chat_template.jinja"
 WEIGHTS_INDEX = "model.safetensors.index.json"

@@ -108,10 +108,7 @@ class Architecture:
     layer_tensors: frozenset[str] = _DENSE
     """The GGUF names of the tensors that each layer must have."""
     is_hybrid: bool = False
-    """Whether most layers have a gated delta rule instead of attention.
-
-    Earlier releases run such files only on llama.cpp.
-    """
+    """Whether most layers have a gated delta rule instead of attention."""
 
     def is_shifted(self, gguf_name: str) -> bool:
         """Whether mlx-lm adds 1 to this tensor."""

@@ -136,7 +136,7 @@ def take_directory(
     note_unused([*names, *(f"{each.parent.name}/{each.name}" for each in directory.glob("*/adapter*"))], staging)
 
 
-def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver, *, is_immutable: bool = False) -> None:
+def take_model(directory: Path, staging: PartialModel, watch: ProgressObserver, *, is_immutable: bool) -> None:
     """Put a model's files into `staging`. A legacy tokenizer is converted before the weights are copied.
 
     Raises:

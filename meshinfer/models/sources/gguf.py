@@ -141,7 +141,7 @@ def take_gguf(
     parts: Sequence[Path],
     staging: PartialModel,
     watch: ProgressObserver,
-    projector: Path | None = None,
+    projector: Path | None,
     head: Path | None = None,
 ) -> dict[str, str]:
     """Put a model's GGUF files into `staging`. Returns the SHA-256 of each blob that is named by its digest.

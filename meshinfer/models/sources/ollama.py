@@ -92,7 +92,8 @@ class OllamaSource:
         settings = _settings_of(model)
         left_out += [f"parameter {name}" for name in settings.parameters if name not in PARAMETERS]
         if settings != ModelSettings():
-            # Also write the sampling options as top-level keys, because nodes of earlier releases ignore STORED_KEY.
+            # The top-level sampling options and the template's system prompt repeat STORED_KEY. Stored imports have
+            # them, and two laptops' imports count as one model only if all files are equal (`versions.are_namesakes`).
             suggested = {name: value for name, value in settings.parameters.items() if name in _SAMPLING}
             file = staging.files / "generation_config.json"
             write_json(file, read_json(file) | suggested | {STORED_KEY: msgspec.to_builtins(settings)})

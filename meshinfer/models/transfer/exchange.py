@@ -378,7 +378,7 @@ class PieceExchange:
                 why = failures[0].what if failures else "none has indexed it"
                 raise NotShared(
                     f"no node sends parts of {info.card.model_id} ({why})",
-                    do="update meshinfer on the nodes that have it, or pull it without --spread",
+                    do="pull it without --spread",
                 )
             await trio.sleep(Backoff(0.25).seconds(silent))
 
@@ -511,8 +511,8 @@ async def fetch_from_all(
     part: ModelPart,
     pieces: Sequence[Piece],
     report: Callable[[int], None],
-    network_share: Callable[[], float] = lambda: 1.0,
-    is_spare: bool = False,
+    network_share: Callable[[], float],
+    is_spare: bool,
 ) -> DownloadOutcome:
     """Fetch pieces from all these nodes at once, as far as they have them.
 

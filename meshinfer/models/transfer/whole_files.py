@@ -1,8 +1,8 @@
 """Fetches whole files from other nodes: a complete model for the store, or only its text files for the `TextCache`.
 
 - A model's files normally arrive as pieces (`exchange`), and are only linked into the store here. Text files arrive as
-  chunks in control messages. So do models without a piece index: those with their own code, and those on nodes of the
-  first release.
+  chunks in control messages. So do models without a piece index: those with their own code, and those that a peer has
+  not indexed yet.
 - Chunks are written in order, so a partial file is a prefix of the file, and a killed transfer resumes at its length.
 - A file gets its final name only if its SHA-256 matches the peer's manifest. Otherwise it is fetched once more, perhaps
   from another peer: the caller chooses the peer in `read_chunk`.

@@ -360,12 +360,12 @@ class SessionTable(Generic[_Cache]):
         ids = list(tokens)
         return max((kept.usable_length(ids) for kept in self.entries_with(salt)), default=0)
 
-    def shared_length(self, tokens: Sequence[int], salt: str = "") -> int:
+    def shared_length(self, tokens: Sequence[int], salt: str) -> int:
         """The longest prefix of `tokens` in any entry, even if that entry cannot be rolled back to this length."""
         ids = list(tokens)
         return max((shared_length(kept.tokens, ids) for kept in self.entries_with(salt)), default=0)
 
-    def snapshot_positions(self, tokens: Sequence[int], salt: str = "") -> tuple[int, ...]:
+    def snapshot_positions(self, tokens: Sequence[int], salt: str) -> tuple[int, ...]:
         """The snapshots that a session with these tokens could inherit, the most valuable first."""
         ids = list(tokens)
         kept = self.find(ids, salt)
@@ -379,7 +379,7 @@ class SessionTable(Generic[_Cache]):
         best = max(self.entries_with(salt), key=lambda kept: kept.usable_length(tokens), default=None)
         return best if best and best.usable_length(tokens) else None
 
-    def recall(self, tokens: list[int], salt: str = "") -> KeptCaches[_Cache] | None:
+    def recall(self, tokens: list[int], salt: str) -> KeptCaches[_Cache] | None:
         """Get the best entry for a session to modify. A fully matching entry is removed; a longer one is copied."""
         if (best := self.find(tokens, salt)) is None:
             return None

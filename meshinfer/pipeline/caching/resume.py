@@ -71,7 +71,6 @@ def plan_resuming(
     stages: int,
     tokens: int,
     chunk_tokens: int,
-    least: int = 0,
     images: Sequence[PromptImage] = (),
 ) -> ResumePlan:
     """Plan the cheapest steps that bring all stages' KV caches to the same position.
@@ -81,7 +80,6 @@ def plan_resuming(
         stages: number of stages.
         tokens: number of the session's tokens. The last stage always computes the last one, for its logits.
         chunk_tokens: most tokens of one step.
-        least: all stages must hold at least that many tokens.
         images: the session's images. Steps and reported positions never split image tokens that attend bidirectionally.
 
     Raises:
@@ -94,7 +92,7 @@ def plan_resuming(
     # A stage restores a snapshot only as part of a compute step, so it must compute at least one token past the
     # snapshot.
     restored = (start + 1 for start, stage in zip(starts, kept, strict=True) if 0 < start < stage.lowest)
-    position = indivisible(images, max(*starts, *restored, least)).stop
+    position = indivisible(images, max([*starts, *restored])).stop
     edges = {*starts, position, *(indivisible(images, at).stop for at in range(min(starts), position, chunk_tokens))}
     if position == tokens:
         edges.add(tokens - 1)

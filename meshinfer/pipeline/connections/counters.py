@@ -48,16 +48,16 @@ class RunnerCounters:
     timer: Callable[[], float] = time.perf_counter
     """The engine's clock (`engine.mlx.machine.platform.Platform.timer`): on Linux CPUs, the CPU time of the engine thread."""
     computing_seconds: float = 0.0
-    clock: Callable[[], float] = field(default=time.monotonic, kw_only=True)
+    clock: Callable[[], float] = time.monotonic
     """Returns the monotonic time in seconds. Simulations substitute a virtual clock."""
-    cached_tokens: int = field(default=0, kw_only=True)
-    restoring_bytes: int = field(default=0, kw_only=True)
-    is_encoding: bool = field(default=False, kw_only=True)
-    has_computed_nan: bool = field(default=False, kw_only=True)
-    step_sessions: float = field(default=1.0, kw_only=True)
-    weight_bytes: int = field(default=0, kw_only=True)
-    speculation: SpeculationReport | None = field(default=None, kw_only=True)
-    is_new_shape: bool = field(default=False, kw_only=True)
+    cached_tokens: int = 0
+    restoring_bytes: int = 0
+    is_encoding: bool = False
+    has_computed_nan: bool = False
+    step_sessions: float = 1.0
+    weight_bytes: int = 0
+    speculation: SpeculationReport | None = None
+    is_new_shape: bool = False
     _shapes: StepShapes = field(default_factory=StepShapes, init=False)
     _cold: ColdSteps = field(default_factory=ColdSteps, init=False)
     _computing_since: float = 0.0

@@ -518,11 +518,11 @@ class Scheduler:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stage.vocab_size}")
         is_typical = pending.is_decode and pending.tells_time and self._batches.only
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
-        after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
         if seconds is not None:
+            after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
             # Record the step's time once, because prompt lookup and the draft model share the same statistics.
             self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
-        self.drafts.verified(pending, answer, seconds, after_rollback=after_rollback)
+        self.drafts.verified(pending, answer, seconds)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
             token_ids = [token.token_id for token in running if token.session == number]
@@ -586,8 +586,8 @@ def _draft_source(load: LoadSeat, stage: PipelineStage, times: StepTimes) -> Dra
 def max_step_tokens(load: LoadSeat) -> int:
     """The maximum number of tokens in a step that a stage accepts.
 
-    It allows for several chunks, because a first stage that runs an earlier release prefills several prompts in one
-    step.
+    It allows for several chunks, because a placement may leave the chunk size to each node's setting, and the first
+    stage's may be larger.
     """
     slots = load.placement.slots
     return max(slots, min(PROMPTS_AT_ONCE, slots) * load.chunk_tokens)

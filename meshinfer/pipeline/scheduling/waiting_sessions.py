@@ -59,21 +59,21 @@ class ScheduledSession:
     was_preempted: bool = False
     generated: list[int] = field(default_factory=list[int])
     """The tokens generated after `record.token_ids`."""
-    new_tokens: int = field(default=0, kw_only=True)
+    new_tokens: int = 0
     """Number of prompt tokens that have to be computed. Set at the session's first chunk."""
     prefilled_tokens: int = 0
     """The prefill progress that was last reported to the session's origin."""
     snapshots: tuple[int, ...] = ()
     """The positions at which the stages take snapshots for this session. Set at admission."""
     phase: SessionPhase = "waiting"
-    leaders: dict[int, int] = field(default_factory=dict[int, int], kw_only=True)
+    leaders: dict[int, int] = field(default_factory=dict[int, int])
     """The older sessions that are computing a prefix of this prompt: session number to shared length."""
-    starves_at: float = field(default=math.inf, kw_only=True)
+    starves_at: float = math.inf
     """When the waiting session counts as starved."""
-    safe_until: float = field(default=-math.inf, kw_only=True)
+    safe_until: float = -math.inf
     """Until when a more urgent session neither preempts this one nor holds it back, because it was starved."""
 
-    owed_since: float = field(default=math.inf, kw_only=True)
+    owed_since: float = math.inf
     """Since when this session of the owner has waited while only guests' sessions ran."""
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
@@ -109,7 +109,7 @@ class ScheduledSession:
 class WaitingSessions:
     """The sessions of an instance that wait for a slot."""
 
-    def __init__(self, load: LoadSeat, vocab_size: int, *, takes_images: bool = False) -> None:
+    def __init__(self, load: LoadSeat, vocab_size: int, *, takes_images: bool) -> None:
         self._takes_images = takes_images
         self._load = load
         self._vocab_size = vocab_size

@@ -60,12 +60,11 @@ _LEARNING_RATE = 0.04
 class DraftLength:
     """Chooses the draft length from the measured step times, drafting times and acceptance rate.
 
-    If the caller passes shared `times`, it must record the pipeline's steps in them itself. Otherwise `step_took`
-    records the steps.
+    The caller records the pipeline's steps in `times`, which prompt lookup shares.
     """
 
-    def __init__(self, times: StepTimes | None = None) -> None:
-        self._times, self._observes = times or StepTimes(), times is None
+    def __init__(self, times: StepTimes) -> None:
+        self._times = times
         self._paused_after: int | None = None
         """The value of `StepTimes.speculative_steps` when the pause began. None once drafting is tried again."""
         self._drafted = deque([0.0], maxlen=_REMEMBERED)
@@ -105,11 +104,6 @@ class DraftLength:
             self._pause_left -= min(self._pause_left, max(0, position - self._position))
         self._position = position
         return self.is_pausing
-
-    def step_took(self, guesses: int, seconds: float, after_rollback: bool = False) -> None:
-        """Record the time of a step with `guesses` draft tokens, during which the session ran alone."""
-        if self._observes:
-            self._times.observe(guesses, seconds, after_rollback=after_rollback)
 
     def drafted(self, tokens: int, seconds: float) -> None:
         """Record that the draft model took `seconds` to draft `tokens` tokens."""

@@ -35,14 +35,14 @@ class HeadDrafting(DraftSource):
 
     has_model = True
 
-    def __init__(self, vocab_size: int, times: StepTimes | None = None) -> None:
+    def __init__(self, vocab_size: int, times: StepTimes) -> None:
         self._vocab_size = vocab_size
         self._length = DraftLength(times)
         self._session = 0
         self._proposed: Sequence[int] = ()
         """Draft tokens that follow the session's latest token."""
         self._confidences: Sequence[float] = ()
-        """The head's confidence in each proposed token. Empty if the last stage runs an earlier release."""
+        """The head's confidence in each proposed token."""
         self._is_in_flight = False
         """Whether the session's step in flight contains draft tokens from the MTP head."""
 
@@ -64,45 +64,38 @@ class HeadDrafting(DraftSource):
         wanted = self._length.next(known_tokens) if control.samples else 0
         return replace(control, feeds_head=True, wanted_drafts=self._length.limit(wanted, stops_early=False))
 
-    def guess(self, session: int, record: OpenSession | None = None, tokens: Sequence[int] = ()) -> Sequence[int]:
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
         del record, tokens
         drafted = self._proposed if session == self._session else ()
         self._is_in_flight = bool(drafted)
-        return drafted[: self._length.worth_verifying(self._confidences)] if self._confidences else drafted
+        return drafted[: self._length.worth_verifying(self._confidences)] if drafted else ()
 
-    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
-        self.answered(step.control, answer, seconds, after_rollback=after_rollback)
-
-    def answered(
-        self, control: StepControl, answer: StepAnswer, seconds: float | None, *, after_rollback: bool = False
-    ) -> None:
-        """Record a sampling step's reply. `seconds` is its time without the MTP head, or None if unrepresentative.
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
+        """Record a sampling step's reply.
 
         Raises:
             ProtocolError: `answer` has more draft tokens than were requested, or invalid token ids.
         """
-        drafted = answer.draft_tokens
+        del seconds
+        control, drafted = step.control, answer.draft_tokens
         if len(drafted) > control.wanted_drafts or max(drafted, default=0) >= self._vocab_size:
             raise ProtocolError(
                 f"the draft tokens {list(drafted)}",
                 expected=f"at most {control.wanted_drafts} token ids below {self._vocab_size}",
             )
+        if len(answer.draft_confidences) != len(drafted):
+            raise ProtocolError(f"{len(answer.draft_confidences)} confidences", expected="one for each draft token")
         if all(session != self._session for session, _, _ in control.rows):
             return
         verified = control.rows[0][2] - 1
         # Ignore the outcome during a pause in drafting, which has just reset the acceptance rate.
         if self._is_in_flight and verified and not self.is_pausing:
-            if self._confidences:
-                check_draft(self._length, self._proposed, self._confidences, answer)
-            else:
-                self._length.checked(verified, len(answer.tokens) - 1)
-        self._proposed, self._confidences, self._is_in_flight = drafted, answer.draft_confidences[: len(drafted)], False
+            check_draft(self._length, self._proposed, self._confidences, answer)
+        self._proposed, self._confidences, self._is_in_flight = drafted, answer.draft_confidences, False
         if drafted:
             self._length.drafted(len(drafted), answer.draft_seconds)
         elif control.wanted_drafts:  # Count a missing draft as a rejection, so that a failing head is paused.
             self._length.checked(1, 0)
-        if seconds is not None:
-            self._length.step_took(verified, seconds, after_rollback)
 
 
 def with_draft_tokens(

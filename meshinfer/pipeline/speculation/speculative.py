@@ -39,8 +39,6 @@ T = TypeVar("T")
 
 READ_TOKENS = 16
 """The draft model's smallest prefill chunk."""
-MOST_READ_TOKENS = DRAFT_CHUNK_TOKENS
-"""The draft model's largest prefill chunk, for which memory is reserved."""
 READ_SECONDS = 0.05
 """Target time of a draft model's prefill chunk.
 
@@ -138,9 +136,9 @@ class DraftSource:
         del session, record, tokens
         return ()
 
-    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
         """Record an acknowledged step that sampled. `seconds` is None if its time was not typical."""
-        del step, answer, seconds, after_rollback
+        del step, answer, seconds
 
 
 class Drafting(DraftSource):
@@ -152,9 +150,7 @@ class Drafting(DraftSource):
 
     has_model = True
 
-    def __init__(
-        self, draft: Drafter, *, is_alone: bool, times: StepTimes | None = None, stops_early: bool = True
-    ) -> None:
+    def __init__(self, draft: Drafter, *, is_alone: bool, times: StepTimes, stops_early: bool = True) -> None:
         draft.forget()
         self._draft, self._is_alone, self._stops_early = draft, is_alone, stops_early
         self._length = DraftLength(times)
@@ -206,7 +202,7 @@ class Drafting(DraftSource):
         self._draft.prefill(self._window(tokens)[:-1], self._chunk_tokens)
         seconds = time.perf_counter() - began
         if seconds < READ_SECONDS / 2:
-            self._chunk_tokens = min(2 * self._chunk_tokens, MOST_READ_TOKENS)
+            self._chunk_tokens = min(2 * self._chunk_tokens, DRAFT_CHUNK_TOKENS)
         elif seconds > READ_SECONDS:
             self._chunk_tokens = max(self._chunk_tokens // 2, READ_TOKENS)
         return True
@@ -274,26 +270,17 @@ class Drafting(DraftSource):
             return False
         return bool(self._in_flight) or self._guarded(lambda: self._slide(tokens), False)
 
-    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None, *, after_rollback: bool) -> None:
+    def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
         if not step.is_decode:
             return
         drafted, ahead = self._in_flight if step.sessions == [self._session] else (), self._ahead
         if drafted:
             check_draft(self._length, drafted, self._confidences, answer)
-        self._in_flight = ()
-        self.answered(step.control.rows[0][2] - 1, len(answer.tokens) - 1, seconds, after_rollback)
+        self._in_flight, self._continue, self._ahead = (), None, []
         if drafted and ahead and [each.token_id for each in answer.tokens] == [*drafted, ahead[0].token_id]:
             self._ahead = ahead[1:]
         if seconds is not None:
             self._idle_seconds = seconds - (step.sent_at - step.issued_at)
-
-    def answered(self, guesses: int, right: int, seconds: float | None, after_rollback: bool = False) -> None:
-        """Record a step that accepted `right` of `guesses` draft tokens. `seconds` is None if it was atypical."""
-        if self._in_flight:
-            self._length.checked(guesses, right, self._confidences)
-        self._in_flight, self._continue, self._ahead = (), None, []
-        if seconds is not None:
-            self._length.step_took(guesses, seconds, after_rollback)
 
     def _guarded(self, work: Callable[[], T], after_error: T) -> T:
         with forgetting_on_error(self._draft):

@@ -12,7 +12,6 @@ time. The encoder's work is divided into slices, which are scheduled like prefil
 from __future__ import annotations
 
 import hashlib
-import inspect
 import logging
 from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -162,9 +161,7 @@ class ImageEncoding:
         if encoder.layout(file.width, file.height).runs != image.runs:
             raise BadInput("an image's tokens in the prompt do not match its size", do="send the request again")
         self._cache.make_room()
-        # An encoder that was written for release 0.8.0 takes only the image.
-        salt = (reader.session.record.cache_salt,) if len(inspect.signature(encoder.encode).parameters) > 1 else ()
-        features: Features = yield from encoder.encode(file, *salt)
+        features: Features = yield from encoder.encode(file, reader.session.record.cache_salt)
         self._cache.add(reader.session.number, image, features, is_shared=reader.adds_features)
         reader.wanted, reader.file, reader.is_due = None, None, False
         log.info("session %d: encoded an image of %d × %d pixels", reader.session.number, file.width, file.height)

@@ -237,20 +237,6 @@ def announced_backups(placement: Placement, seat: Seat, cards: Iterable[NodeCard
     return {card.node_id: report for card in cards if (report := backup_report(card, placement, seat))}
 
 
-def spare_copies(placement: Placement, own_id: NodeId, nodes: Iterable[NodeCard]) -> tuple[tuple[int, int], ...]:
-    """Return the layer ranges that this node backs up but whose files it has yet to copy.
-
-    For a tensor group, the first rank's backup copies the unsharded layers, so the other ranks need no copies.
-    """
-    cards = tuple(nodes)
-    backups = ((seat, backup_node(placement, i, cards)) for i, seat in enumerate(placement.seats) if not seat.rank)
-    return tuple(
-        (seat.start, seat.end)
-        for seat, backup in backups
-        if backup and backup.node_id == own_id and not has_files(backup, placement, seat.start, seat.end)
-    )
-
-
 def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCard) -> bool:
     """Whether `backup` could restore the KV blocks of the seat's node `own`: both need a block store."""
     del placement, seat  # The seat is irrelevant: with either engine, blocks are portable between a CPU and a GPU.

@@ -43,7 +43,6 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_CALL_SECONDS, ReadChunk, ShortChunk
 from meshinfer.models.transfer.exchange import NotShared, PieceExchange, pieces_of_share
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
-from meshinfer.planning.failover.replicas import spare_copies
 from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.model_files.cards import ModelCards
@@ -107,12 +106,12 @@ class ModelFiles:
         cards: ModelCards,
         transport: Transport,
         call: Call,
-        exchange: PieceExchange | None = None,
-        transfers: Transfers | None = None,
-        announce: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        exchange: PieceExchange,
+        transfers: Transfers,
+        announce: Callable[[], Awaitable[None]],
     ) -> None:
         self._store, self._announce = store, announce
-        self._transfers = transfers or Transfers()
+        self._transfers = transfers
         self._exchange = exchange
         self._text_cache = text_cache
         self._cards = cards
@@ -224,9 +223,9 @@ class ModelFiles:
         await self._wait_for_freeing()
         choose = _layers(start, end, placement.layer_count, rank, ranks)
         held = await trio.to_thread.run_sync(self._store.info, model_id)
-        if self._exchange is None or (held is not None and held.card.digest == digest):
+        if held is not None and held.card.digest == digest:
             path = await self.path(model_id, progress)
-            needed = _with_encoder(choose, held.card, placement, start, rank) if held else choose
+            needed = _with_encoder(choose, held.card, placement, start, rank)
             await _with_progress(partial(self._store.verify_pieces, model_id, needed), progress)
             return path
         info = await self._placed_version(placement)
@@ -280,7 +279,7 @@ class ModelFiles:
 
         The caller must ensure that no local seat uses them.
         """
-        model_id, parts = placement.model_id, self._require_exchange().parts
+        model_id, parts = placement.model_id, self._exchange.parts
         async with self._freeing:
             part = await trio.to_thread.run_sync(parts.find, model_id, placement.model_digest)
             if part is None or part.root in self._unfreeable or self._transfers.has(model_id):
@@ -318,7 +317,7 @@ class ModelFiles:
         """
         info, start, end = request.info, request.start, request.end
         model_id, digest = info.card.model_id, info.card.digest
-        exchange = self._require_exchange()
+        exchange = self._exchange
         await self._wait_for_freeing()
         if source == self._node_id:
             stored = await trio.to_thread.run_sync(exchange.stored, model_id, digest)
@@ -386,11 +385,6 @@ class ModelFiles:
             raise Refused(what, do="try again: it is then placed again")
         return info
 
-    def _require_exchange(self) -> PieceExchange:
-        if self._exchange is None:
-            raise Refused("this node stores no parts of models")
-        return self._exchange
-
     async def _fetch_pieces(
         self,
         info: ModelInfo,
@@ -402,8 +396,8 @@ class ModelFiles:
     ) -> ModelPart:
         """Fetch the chosen pieces that are missing here. See `PieceExchange.fetch`."""
         await self._wait_for_freeing()
-        exchange, holders, reader = self._require_exchange(), self._holders(info), self._reader(info)
-        return await exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
+        holders, reader = self._holders(info), self._reader(info)
+        return await self._exchange.fetch(info, choose, holders, reader, progress, is_spare=is_spare, for_rank=for_rank)
 
     async def _fetch(
         self, model_id: ModelId, progress: Callable[[Progress], None], *, replaces: bool = False, reason: str = ""
@@ -424,13 +418,13 @@ class ModelFiles:
 
         async with self._fetching.hold(model_id):
             try:
-                part = await self._fetch_pieces(info, lambda index: index.pieces, copying) if self._exchange else None
+                part = await self._fetch_pieces(info, lambda index: index.pieces, copying)
             except NotShared as error:
                 log.warning("%s: copying its files in control messages", error)
                 part = None
             reader, watch = self._reader(info), _observer(progress if part is None else finishing)
             await fetch_from_peer(info, reader, self._store, watch, fetched=part, replaces=replaces, reason=reason)
-        if part is not None and self._exchange is not None:
+        if part is not None:
             await trio.to_thread.run_sync(self._exchange.forget, part)
 
     @contextmanager
@@ -488,29 +482,24 @@ class ModelFiles:
 
     async def _read_here(self, request: ModelChunkRequest) -> ModelChunk:
         """Read a file chunk from this node's whole or partial copy of a model."""
-        try:
-            if request.name != PIECES and not request.is_grouped:
+        if request.name != PIECES and not request.is_grouped:
+            with suppress(UnknownModel):
                 return await trio.to_thread.run_sync(self._store.read_chunk, request)
-        except UnknownModel:
-            if self._exchange is None:
-                raise
-        if self._exchange is None:
-            raise UnknownModel(f"this node shares no parts of {request.model_id}")
         return ModelChunk(await trio.to_thread.run_sync(self._exchange.read_chunk, request))
 
 
 async def keep_spare_copies(
     this_node: ThisNode,
     copy: Callable[[Placement, int, int], Awaitable[None]],
-    missing: Callable[[Placement], Awaitable[Sequence[tuple[int, int]]]] | None = None,
-    is_being_deleted: Callable[[ModelId], bool] = lambda _model_id: False,
+    missing: Callable[[Placement], Awaitable[Sequence[tuple[int, int]]]],
+    is_being_deleted: Callable[[ModelId], bool],
 ) -> None:
     """Keep a second copy of the files that a repair would need, until cancelled.
 
     A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the
     backup of each stage (`planning.failover.replicas`) copies its files. If the stage's node is lost, the repair loads
     its layers from the copy. `copy` fetches the files of layers `[start, end)` of a placement's model. `missing`
-    returns the ranges to copy; by default, these are all layers of each stage that this node backs up.
+    returns the ranges to copy.
     """
     retry_at: dict[tuple[str, int, int], float] = {}
     """When to retry each failed copy, by (model digest, start layer, end layer)."""
@@ -519,12 +508,7 @@ async def keep_spare_copies(
         return not (this_node.own_card().paused or is_being_deleted(placement.model_id))
 
     async def wanted(placement: Placement) -> Sequence[tuple[int, int]]:
-        if not may_copy(placement):
-            return ()
-        if missing:
-            return await missing(placement)
-        cards = this_node.mesh.topology().nodes
-        return await this_node.in_thread(partial(spare_copies, placement, this_node.node_id, cards))
+        return await missing(placement) if may_copy(placement) else ()
 
     async def cancel_if_unwanted(scope: trio.CancelScope, placement: Placement, start: int, end: int) -> None:
         while may_copy(placement):

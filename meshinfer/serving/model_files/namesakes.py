@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
 import trio
@@ -54,7 +54,7 @@ class Namesakes:
         store: ModelStore,
         deletions: ModelDeletions,
         announce: Callable[[], Awaitable[None]],
-        exclusively: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
+        exclusively: Callable[[], AbstractAsyncContextManager[None]],
     ) -> None:
         assert serving.registry is not None
         self._node, self._registry = serving.this_node, serving.registry

@@ -102,7 +102,7 @@ class Transfers:
 class Pull(Transfer):
     """A download of one model, which several clients can follow."""
 
-    def __init__(self, model_id: ModelId, *, spreads: bool = False) -> None:
+    def __init__(self, model_id: ModelId, *, spreads: bool) -> None:
         super().__init__(model_id)
         self.spreads = spreads
         """Whether each node receives only its share of the model. Otherwise this node receives all of it."""

@@ -77,24 +77,22 @@ def limits(replayed_bytes: int = 0) -> LLParserLimits:
     return LLParserLimits(max_lexer_states=MAX_LEXER_STATES + 4 * replayed_bytes, verbose_errors=False)
 
 
-def grammar_of(kind: GrammarKind, source: str, *, is_strict: bool = False) -> str:
+def grammar_of(kind: GrammarKind, source: str) -> str:
     """The grammar of a completion that matches `source`. Blocks for up to half a second: call it in a thread.
 
     Args:
         kind: what `source` is.
         source: a JSON schema as text, a regular expression, or a grammar in llguidance's variant of Lark or in the GBNF of
-            llama.cpp.
-        is_strict: reject schemas with keywords that no grammar can express, such as `uniqueItems`. Otherwise these
-            keywords are left to `validation`.
+            llama.cpp. Keywords that no grammar can express, such as `uniqueItems`, are left to `validation`.
 
     Raises:
         BadInput: it cannot be compiled, or is too large.
     """
     _check_size(kind, source)
     with _lock_of(source):
-        if kind == "json_schema" and not is_strict:
+        if kind == "json_schema":
             return _json_grammar(enforceable(source))
-        return _compiled(kind, source, is_strict)
+        return _compiled(kind, source)
 
 
 @lru_cache(maxsize=64)
@@ -135,12 +133,12 @@ _CALLED = {
 
 
 @lru_cache(maxsize=64)
-def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
+def _compiled(kind: GrammarKind, source: str) -> str:
     """Compile and check a grammar. The result is cached, because clients send the same schema with every request."""
     from llguidance import LLMatcher  # noqa: PLC0415 - see above
 
-    if kind in ("json_object", "json_schema"):
-        grammar = _json_grammar(closed(parse_schema(source)) if kind == "json_schema" else {"type": "object"})
+    if kind == "json_object":
+        grammar = _json_grammar({"type": "object"})
     elif kind == "regex":
         grammar = LLMatcher.grammar_from_regex(source)
     else:
@@ -148,12 +146,6 @@ def _compiled(kind: GrammarKind, source: str, is_strict: bool) -> str:
     matcher = _matcher(grammar)
     if matcher.is_error():
         raise BadInput(f"the {_CALLED[kind]} cannot be used: {_reason(matcher.get_error())}")
-    ignored = [text for text in matcher.get_grammar_warnings() if text.startswith("Unimplemented keys")]
-    if is_strict and ignored:
-        raise BadInput(
-            f"the JSON schema has keywords that cannot be enforced: {'; '.join(ignored)[:500]}",
-            do="remove them, or turn off strict output",
-        )
     return grammar
 
 

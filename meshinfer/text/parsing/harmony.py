@@ -37,7 +37,7 @@ def answers_in_channels(has_token: Callable[[str], bool]) -> bool:
 class ChannelParts:
     """Splits one completion into text, reasoning and tool calls. The prompt must end inside a message header."""
 
-    def __init__(self, form: CallFormat | None, tools: Definitions = ()) -> None:
+    def __init__(self, form: CallFormat | None, tools: Definitions) -> None:
         """`form` is the model's tool call format, or None if tool calls are not allowed."""
         self._form, self._calls = form, CallMessages(form or HARMONY, tools)
         self._state: PartKind | Literal["header", "call"] = "header"

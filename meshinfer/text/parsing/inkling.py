@@ -36,7 +36,7 @@ class MessageParts:
     message.
     """
 
-    def __init__(self, last_token: str, tools: Definitions = ()) -> None:
+    def __init__(self, last_token: str, tools: Definitions) -> None:
         self._has_tools, self._calls = bool(tools), CallMessages(INKLING, tools)
         self._header = Buffer()
         self._has_calls = False

@@ -28,7 +28,7 @@ _MOST_ENDS = 64
 """Maximum number of positions to try as the end of a value. Each attempt parses the value again."""
 
 
-def pythonic_calls(text: str, _: Any, *, is_cut_off: bool = False) -> list[Any]:
+def pythonic_calls(text: str, _: Any, *, is_cut_off: bool) -> list[Any]:
     """Parse the calls in `text`, or raise ValueError. With `is_cut_off`, the last call is dropped."""
     text = text.strip().removeprefix("[")
     if not is_cut_off:

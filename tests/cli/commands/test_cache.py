@@ -12,8 +12,9 @@ from typer.testing import CliRunner
 from meshinfer.base.errors import DeadlineExceeded
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
+from meshinfer.caches.limits import CacheLimits
 from meshinfer.caches.privacy import CachePrivacy
-from meshinfer.caches.store import BlockStore, CacheLimits, cache_directory
+from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.cli.app import app
 from meshinfer.cli.commands.cache import replica_lines
 from meshinfer.cli.commands.status import pauses

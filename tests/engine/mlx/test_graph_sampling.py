@@ -9,7 +9,8 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
-from meshinfer.engine.mlx.sampling import SampleInput, SubmittedSamples, sample_tokens
+from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
 from meshinfer.wire.records import Sampling
 from tests.engine.mlx.gpu_path_kit import on_a_cpu, path
 
@@ -66,7 +67,7 @@ def test_tokens_are_those_of_numpy(dtype: mx.Dtype):
 
 
 def test_seeds_give_the_tokens_of_the_first_releases():
-    """On any device. A session may continue on a node that runs an earlier release."""
+    """On any device. A stored batch may continue after an update."""
     logits = mx.broadcast_to(3 * mx.sin(mx.arange(SIZE) * 0.37), (8, SIZE))
     sampling = Sampling(seed=42, temperature=0.8)
     inputs = [SampleInput(replace(sampling, top_p=0.9 if index % 2 else 1.0), index) for index in range(8)]

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from meshinfer.models.manifest import files_digest
 from meshinfer.models.modelfile import RECIPE_FILE
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import follow
@@ -134,6 +135,13 @@ def test_any_difference_makes_another_model(user: Path, store: ModelStore, kind:
     assert is_same_model(read_ollama_manifest(manifest), store.info(POCKET))
     in_ollama(user, **layers | {kind: layers[kind] + b" "})
     assert not is_same_model(read_ollama_manifest(manifest), store.info(POCKET))
+
+
+def test_an_import_has_the_files_that_release_0_9_0_stored(user: Path, store: ModelStore) -> None:
+    """With other files, the imports of two laptops would be different models, and one would be renamed."""
+    in_ollama(user, system=b"Be brief.", template=b"{{ .Prompt }}!", params=b'{"temperature": 0.25, "stop": ["x"]}')
+    get(store, POCKET)
+    assert files_digest(store.info(POCKET).files) == "00429aa3382228d0"
 
 
 def test_a_bare_template_that_was_replaced_by_the_familys_comes_back(user: Path, store: ModelStore) -> None:

@@ -19,8 +19,10 @@ from meshinfer.models.progress import Progress, ProgressObserver, Stopped
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_BYTES, FileRange, read_ranges
+from meshinfer.models.transfer.exchange import NotShared
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
 from meshinfer.serving.model_files.files import ModelFiles
+from meshinfer.serving.model_files.pulls import Transfers
 from meshinfer.text.model import TextModel
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo
@@ -334,7 +336,8 @@ async def test_a_request_gets_its_tokenizer_while_the_model_is_copied(
 
     cards: Any = SimpleNamespace(get=info_in_mesh, holders=lambda _: {NodeId("there"): info.card.digest})
     transport: Any = SimpleNamespace(node_id=NodeId("here"), serve=lambda *_: None)
-    files = ModelFiles(here, TextCache(tmp_path / "text"), cards, transport, call)
+    exchange: Any = SimpleNamespace(fetch=AsyncMock(side_effect=NotShared("no node has indexed it")))
+    files = ModelFiles(here, TextCache(tmp_path / "text"), cards, transport, call, exchange, Transfers(), AsyncMock())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(files.get, TINY, lambda _: None)
         with trio.fail_after(10):

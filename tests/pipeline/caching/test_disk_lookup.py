@@ -29,8 +29,9 @@ from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.runner_control import LoadSeat
-from meshinfer.wire.steps import DiskRestore, Kept, SessionStart, StepAnswer, StepControl, Stored
+from meshinfer.wire.steps import DiskRestore, Kept, SessionStart, StepControl, Stored
 from tests.pipeline.resume_kit import INSTANCE, FragilePipeline, Loss, wanted
+from tests.tools.damaged_blocks import damage_block
 
 SAMPLING = Sampling(seed=7)
 PROMPT = tuple(range(1000, 1600))
@@ -67,7 +68,7 @@ def tamper(stage: ExactStage, end: int, change: Callable[[bytes], bytes | None] 
     assert stage.disk is not None
     for entry in stage.disk.store.entries("digest", stage.disk.layers):
         if entry.name.end == end:
-            stage.disk.store.tamper(entry, change)
+            damage_block(stage.disk.store, entry, change)
 
 
 class StoringPipeline(FragilePipeline):
@@ -273,22 +274,6 @@ def test_the_prefix_cache_makes_room_before_the_import(monkeypatch: pytest.Monke
     assert held == [stage.sessions.pool_tokens - 4992]
 
 
-def test_a_stage_of_an_earlier_release_makes_all_compute():
-    def drop_unknown_fields(control: StepControl) -> StepControl:
-        return replace(control, looks_on_disk=False, kept=tuple(replace(each, stored=None) for each in control.kept))
-
-    pipeline = StoringPipeline(is_recurrent=False)
-    pipeline.put([550], [550], [550])
-    pipeline.meddle = drop_unknown_fields
-    assert pipeline.ask() == 0
-
-
-def test_the_first_step_of_an_earlier_release_gets_an_empty_answer():
-    stage = StoringPipeline(is_recurrent=False).stages[-1]
-    control, outputs = stage.step(StepControl(asks_for_kept=True), None)
-    assert LastStage(lambda *_: True, 10, 1, sampler=stage.sampler).finish_step(control, [], outputs) == StepAnswer()
-
-
 @pytest.mark.parametrize(
     "changes", [{"session": 9}, {"positions": (550, 550)}, {"positions": (550, 600, 550)}], ids=str
 )
@@ -389,14 +374,6 @@ def test_tensor_ranks_agree_on_what_they_offer_and_restore(is_recurrent: bool, o
     assert stored.positions == offered
     tamper(ranks[1], 384)
     assert report_of(ranks, StepControl(restore=DiskRestore(1, offered[-1:], 10, collects=True))).position == left
-
-
-def test_a_rank_of_an_earlier_release_gets_only_the_two_exchanges_that_it_knows():
-    rank, _ = ranks_with([[550], []], is_recurrent=False)
-    sent: list[memoryview] = []
-    rank.set_exchange(lambda data: [sent.append(data) or memoryview(bytes(8))])
-    assert rank.recall(RECALL, rank.token_array([PROMPT])) == Kept(0)
-    assert len(sent) == 2
 
 
 # --- the plan -------------------------------------------------------------------------------------

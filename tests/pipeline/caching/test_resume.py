@@ -293,7 +293,7 @@ class Crowd(FragilePipeline):
         records = sorted(origin.unfinished(self.load.epoch), key=self.first)
         self.begun = {record.session_id: record.emitted for record in records if record.emitted}
         before, steps = {key: len(tokens) for key, tokens in origin.emitted.items()}, self.steps
-        self.tail = LastStage(origin.hear, VOCABULARY, CONCURRENCY)
+        self.tail = LastStage(origin.hear, VOCABULARY, CONCURRENCY, self.stages[-1].sampler)
         self.head = FirstStage(self.load, self.stages[0], self._run_step, lambda _seconds: False, self.clock)
         for stepper in self.stages:
             stepper.sessions.count_down(math.inf)

@@ -35,7 +35,7 @@ class StaggeredPipeline(FragilePipeline):
 
     def _epoch(self, origin: Origin) -> int | None:
         self.queues = [deque() for _ in self.stages]
-        self.tail = LastStage(origin.hear, VOCABULARY, CONCURRENCY)
+        self.tail = LastStage(origin.hear, VOCABULARY, CONCURRENCY, self.stages[-1].sampler)
         self.head = FirstStage(self.load, self.stages[0], self._run_step, self._wait, self.clock)
         for stepper in self.stages:
             stepper.sessions.count_down(0.0)

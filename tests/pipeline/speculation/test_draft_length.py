@@ -18,7 +18,7 @@ def dense(draft_tokens: int) -> float:
 
 def speedup(acceptance: float, each: float, cost: Callable[[int], float], answer_tokens: int, seed: int) -> float:
     """Of 1,000 tokens. `each` draft token and a step's `cost` are in plain steps. The first draft compiles kernels."""
-    length, rng = DraftLength(), random.Random(seed)
+    length, rng = DraftLength(times := StepTimes()), random.Random(seed)
     tokens, steps, compiling = 0, 0.0, 2.0
     while tokens < 1000:
         length.begin()
@@ -31,7 +31,7 @@ def speedup(acceptance: float, each: float, cost: Callable[[int], float], answer
                 length.drafted(count, plain * each * count + compiling)
                 length.checked(count, accepted)
                 seconds, compiling = seconds + compiling, 0.0
-            length.step_took(count, seconds, is_rejected)
+            times.observe(count, seconds, after_rollback=is_rejected)
             position, steps, is_rejected = position + 1 + accepted, steps + cost(count) + each * count, accepted < count
         tokens += position
     return tokens / steps
@@ -55,11 +55,11 @@ def test_speed(acceptance: float, each: float, cost: Callable[[int], float], lea
 
 
 def test_drafts_begin_when_steps_were_measured():
-    length = DraftLength()
+    length = DraftLength(times := StepTimes())
     for _ in range(LEAST_MEASURED):
         assert length.next(10) == 0
         assert not length.is_paused(10)
-        length.step_took(0, 1.0)
+        times.observe(0, 1.0, after_rollback=False)
     assert length.next(10) == 2
     for _ in range(8):
         length.checked(length.next(10), length.next(10))
@@ -93,11 +93,13 @@ def test_a_pause_resets_the_shared_costs_unless_prompt_lookup_measures_them(look
     assert (length.next(1000), times.cost(1, 0) > 2) == (not lookup_runs, lookup_runs)
 
 
-def warmed_up(cost: Callable[[int], float], acceptance: float, confidence: float | None = None) -> DraftLength:
-    length, rng = DraftLength(), random.Random(0)
+def warmed_up(
+    cost: Callable[[int], float], acceptance: float, confidence: float | None = None, times: StepTimes | None = None
+) -> DraftLength:
+    length, rng = DraftLength(times := times or StepTimes()), random.Random(0)
     for step in range(300):
         count = step % 4
-        length.step_took(count, cost(count))
+        times.observe(count, cost(count), after_rollback=False)
         if count:
             length.drafted(count, 0.1 * count)
             accepted = next((n for n in range(count) if rng.random() >= acceptance), count)
@@ -133,10 +135,10 @@ def test_a_small_gain_is_enough_to_continue():
 
 
 def test_a_pause_after_a_busy_moment_is_not_repeated():
-    length = warmed_up(dense, 0.7)
+    length = warmed_up(dense, 0.7, times=(times := StepTimes()))
     for _ in range(40):  # only speculative steps have met the load
-        length.step_took(0, 1.0)
-        length.step_took(1, 3.0)
+        times.observe(0, 1.0, after_rollback=False)
+        times.observe(1, 3.0, after_rollback=False)
     length.pause()
     assert length.next(0) == 0
     assert length.next(FIRST_PAUSE_TOKENS) == 1

@@ -16,6 +16,7 @@ from mlx import nn
 from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.speculation.draft_length import DraftLength
 from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.wire.records import OpenSession, Sampling
 from meshinfer.wire.runner_control import StepsInFlight
 from meshinfer.wire.steps import CacheOperation, StepControl
@@ -244,11 +245,11 @@ def test_a_long_draft_that_is_rejected_does_not_end_the_copying():
 
 def test_a_slow_rollback_pauses_the_draft_model():
     def drafts(rollback: float) -> int:
-        length = DraftLength()
+        length = DraftLength(times := StepTimes())
         for draft_tokens, seconds in ((0, 1.0), (0, 1.0), (2, 1.2)):
-            length.step_took(draft_tokens, seconds)
+            times.observe(draft_tokens, seconds, after_rollback=False)
         for is_rolled_back in (True, True, False) * 8:
-            length.step_took(2, 1.2 + rollback * is_rolled_back, after_rollback=is_rolled_back)
+            times.observe(2, 1.2 + rollback * is_rolled_back, after_rollback=is_rolled_back)
         return length.next(10)
 
     assert (drafts(0.05), drafts(3.0)) == (2, 0)

@@ -91,7 +91,7 @@ class ImagePipeline(StoringPipeline):
         self.head = FirstStage(self.load, self.stages[0], self._run_step, wait, self.clock)
 
 
-def test_an_encoder_gets_the_cache_salt_unless_it_was_written_for_0_8_0():
+def test_an_encoder_gets_the_cache_salt():
     salts: list[str | None] = []
 
     class Salted(ExactEncoder):
@@ -99,16 +99,10 @@ def test_an_encoder_gets_the_cache_salt_unless_it_was_written_for_0_8_0():
             salts.append(cache_salt)
             return super().encode(image)
 
-    class Released(ExactEncoder):
-        def encode(self, image: Image) -> Any:
-            salts.append(None)
-            return super().encode(image)
-
-    for encoder in (Salted(), Released()):
-        pipeline = ImagePipeline()
-        pipeline.stages[0].vision = encoder
-        pipeline.check(pipeline.record(TEXT, CAT, TEXT, cache_salt="guest"))
-    assert salts == ["guest", None]
+    pipeline = ImagePipeline()
+    pipeline.stages[0].vision = Salted()
+    pipeline.check(pipeline.record(TEXT, CAT, TEXT, cache_salt="guest"))
+    assert salts == ["guest"]
 
 
 @BOTH

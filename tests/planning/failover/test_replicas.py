@@ -8,7 +8,7 @@ from typing import Any
 
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.units import GIB
-from meshinfer.planning.failover.replicas import backup_node, replica_node, spare_copies, spare_layers
+from meshinfer.planning.failover.replicas import backup_node, replica_node, spare_layers
 from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import BackupReport, NodeCard, SeatReport
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
@@ -76,7 +76,6 @@ def test_a_model_on_one_node_has_a_backup_only_where_it_fits() -> None:
     assert replica_node(ALONE, 0, [own, node("b", 1, ALONE)]) is None
     cards = [own, node("b", 1, ALONE), node("c", 4, ALONE, holds=())]
     assert replica_node(ALONE, 0, cards) == C
-    assert [spare_copies(ALONE, each, cards) for each in (A, B, C)] == [(), (), ((0, 8),)]
 
 
 def test_a_backup_is_another_machine_with_the_engine_that_stays() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from itertools import permutations
 from types import SimpleNamespace
@@ -13,9 +14,9 @@ from trio.testing import MockClock
 
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.failover.replicas import spare_copies
+from meshinfer.planning.failover.replicas import backup_node
 from meshinfer.planning.files.downloads import fetches, load_seconds
-from meshinfer.planning.files.stored_layers import missing_layers, stores, stores_seat
+from meshinfer.planning.files.stored_layers import has_files, missing_layers, stores, stores_seat
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.model_files.files import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
@@ -64,6 +65,20 @@ def test_a_model_of_which_only_parts_are_left_can_be_planned_if_they_are_complet
     )
     assert not torn.plans
     assert "layers 4 to 5" in torn.refusals[0].explanation
+
+
+def spare_copies(placement: Placement, own_id: NodeId, cards: Sequence[NodeCard]) -> tuple[tuple[int, int], ...]:
+    """The layers of each stage that this node backs up, if it lacks their files."""
+    backups = ((seat, backup_node(placement, i, cards)) for i, seat in enumerate(placement.seats) if not seat.rank)
+    return tuple(
+        (seat.start, seat.end)
+        for seat, backup in backups
+        if backup and backup.node_id == own_id and not has_files(backup, placement, seat.start, seat.end)
+    )
+
+
+def missing_in(topology: Topology) -> Callable[[Placement], Awaitable[Sequence[tuple[int, int]]]]:
+    return lambda placement: at_once(lambda: spare_copies(placement, C, topology.nodes))
 
 
 def test_the_backup_of_a_stage_copies_its_files() -> None:
@@ -130,7 +145,6 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
     )
     this_node: Any = SimpleNamespace(
         node_id=C,
-        in_thread=at_once,
         until_placed=trio.lowlevel.checkpoint,
         instances=lambda: [SimpleNamespace(placement=each, state="ready") for each in (first, second)],
         mesh=SimpleNamespace(topology=lambda: topology),
@@ -143,10 +157,10 @@ async def test_a_copy_that_fails_does_not_delay_others(autojump_clock: MockClock
         raise Refused("the disk is full")
 
     with trio.move_on_after(3 * LOOK_SECONDS):
-        await keep_spare_copies(this_node, copy)
+        await keep_spare_copies(this_node, copy, missing_in(topology), lambda _: False)
     assert tried == [(0, 6), (0, 5)]
     with trio.move_on_after(RETRY_SECONDS + 2 * LOOK_SECONDS):
-        await keep_spare_copies(this_node, copy)
+        await keep_spare_copies(this_node, copy, missing_in(topology), lambda _: False)
     assert tried == [(0, 6), (0, 5)] * 3
 
 
@@ -157,7 +171,6 @@ async def test_a_pause_or_a_deletion_ends_a_copy_and_starts_none(autojump_clock:
     placement = Placement(MODEL_ID, MODEL_DIGEST, 8, "pipeline", DIRECT, 512, 1, (Seat(B, 0, 6), Seat(C, 6, 8)))
     this_node: Any = SimpleNamespace(
         node_id=C,
-        in_thread=at_once,
         until_placed=trio.lowlevel.checkpoint,
         instances=lambda: [SimpleNamespace(placement=placement, state="ready")],
         mesh=SimpleNamespace(topology=lambda: topology),
@@ -173,7 +186,7 @@ async def test_a_pause_or_a_deletion_ends_a_copy_and_starts_none(autojump_clock:
             ended.append(trio.current_time())
 
     with trio.move_on_after(10 * LOOK_SECONDS):
-        await keep_spare_copies(this_node, copy, is_being_deleted=lambda _: own.has_deleted)
+        await keep_spare_copies(this_node, copy, missing_in(topology), lambda _: own.has_deleted)
     assert len(ended) == 1
     assert ended[0] < 5 * LOOK_SECONDS
 

@@ -35,6 +35,7 @@ from meshinfer.serving.model_files import spreading as shares
 from meshinfer.serving.model_files.cards import ModelCards
 from meshinfer.serving.model_files.files import ModelFiles
 from meshinfer.serving.model_files.hub_models import FoundOnHub
+from meshinfer.serving.model_files.pulls import Transfers
 from meshinfer.serving.model_files.spreading import Spreading
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import move
@@ -91,7 +92,16 @@ class MeshNode(Node):
         self.mesh: Any = SimpleNamespace(topology=self.topology, call=self.call, doubtful=frozenset)
         wire: Any = self
         cards = ModelCards(wire, self.call, self.topology, self.store.info, 5.0, self._part_info)
-        files = ModelFiles(self.store, TextCache(home / "text"), cards, wire, self.call, self.exchange)
+        files = ModelFiles(
+            self.store,
+            TextCache(home / "text"),
+            cards,
+            wire,
+            self.call,
+            self.exchange,
+            Transfers(),
+            trio.lowlevel.checkpoint,
+        )
         hub = SimpleNamespace(get=self._on_hub)
         missing: Any = None
         own: Any = ThisNode(

@@ -16,7 +16,7 @@ from trio.testing import MockClock
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import KIB
 from meshinfer.caches.blocks import BlockName, BlockNames
-from meshinfer.caches.store import CacheLimits
+from meshinfer.caches.limits import CacheLimits
 from meshinfer.models.transfer.blocks import pack
 from meshinfer.planning.failover.replicas import replica_node
 from meshinfer.planning.workload import Workload
@@ -28,6 +28,7 @@ from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.topology.card import ReplicaReport
 from meshinfer.wire.blocks import BLOCK_CHUNK, LIST_BLOCKS, MAX_LISTED, Cursor
 from tests.serving.caches.blocks_kit import KIND, LAYERS, SCOPE, block, chain, holds, write
+from tests.tools.damaged_blocks import damage_block
 
 
 def exchange_of(node: SimNode) -> exchange.BlockExchange:
@@ -219,7 +220,9 @@ async def test_damaged_block_is_never_stored(
         names = chain(1, 256)
         write(source.block_store, names)
         if fault == "on the disk":
-            source.block_store.tamper(source.block_store.entries(KIND.model_digest, LAYERS)[1], lambda data: data[:-1])
+            damage_block(
+                source.block_store, source.block_store.entries(KIND.model_digest, LAYERS)[1], lambda data: data[:-1]
+            )
         elif fault == "on the way":
             monkeypatch.setattr(
                 exchange, "pack", lambda s, k, p: pack(s, k, p)[:-1] + b"?" if p.name == names[1] else pack(s, k, p)

@@ -24,8 +24,8 @@ def accepts(grammar: str, text: str) -> bool:
     return matcher.try_consume_tokens(data) == len(data) and matcher.is_accepting()
 
 
-def by_schema(schema: Any, value: Any, **changed: Any) -> bool:
-    return accepts(grammar_of("json_schema", json.dumps(schema), **changed), json.dumps(value))
+def by_schema(schema: Any, value: Any) -> bool:
+    return accepts(grammar_of("json_schema", json.dumps(schema)), json.dumps(value))
 
 
 def test_json_is_accepted_in_the_usual_layouts_without_endless_spaces():
@@ -52,12 +52,10 @@ def test_objects_have_no_properties_that_the_schema_does_not_name():
     assert by_schema(PERSON | {"required": ["name", "height"]}, {"name": "Ada", "height": 1})
 
 
-def test_keywords_that_cannot_be_enforced_are_refused_only_if_strict():
+def test_keywords_that_cannot_be_enforced_are_left_out():
     unique = {"type": "array", "uniqueItems": True, "items": {"type": "integer"}}
     assert by_schema(unique, [1, 2])
-    with pytest.raises(BadInput, match="uniqueItems"):
-        by_schema(unique, [1, 2], is_strict=True)
-    assert by_schema({"type": "string", "format": "password"}, "x", is_strict=True)
+    assert by_schema({"type": "string", "format": "password"}, "x")
 
 
 def test_regular_expressions_and_lark():

@@ -44,7 +44,7 @@ def cpu_buffer_bytes(lines: Sequence[str]) -> int:
     return int(sizes["CPU"] * MIB) if sizes.keys() == {"CPU"} else 0
 
 
-def copy_by_head(graph: Graph, buffer_bytes: int, chunk_tokens: int, kernels: GgmlKernels | None = None) -> int:
+def copy_by_head(graph: Graph, buffer_bytes: int, chunk_tokens: int, kernels: GgmlKernels | None) -> int:
     """Add head-major copies of the keys and values to a new graph, and return the number of copies.
 
     The compute buffer is sized for a prefill chunk. The copies use only what this step leaves free, so they need no

@@ -35,7 +35,7 @@ _OUTSIDE = (TensorContent.MAPPED, TensorContent.ABSENT)
 class SliceFile:
     """A slice's virtual GGUF file. `on_read` is called with the size of each read from the model's real files."""
 
-    def __init__(self, layers: Slice, on_read: Callable[[int], None] = lambda _: None) -> None:
+    def __init__(self, layers: Slice, on_read: Callable[[int], None]) -> None:
         self._on_read = on_read
         self._tensors = sorted(
             layers.tensors, key=lambda each: (each[1] is not TensorContent.STORED, each[1] in _OUTSIDE)

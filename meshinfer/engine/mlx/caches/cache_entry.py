@@ -58,10 +58,6 @@ class Entry:
     rows: int = 1
     batched: bool = False
     """True: a batch of sequences. False: one sequence, for which mlx-lm has separate classes."""
-    prepared: list[int] = field(default_factory=list[int])
-    """Each row's padded token count in a batched prefill. Set only between mlx-lm's `prepare` and `finalize`."""
-    prepared_run: int = 0
-    """Number of tokens per row that have run since `prepare`."""
     sessions: list[int] = field(default_factory=lambda: [0])
     """The session of each row; 0 until the first step."""
     length: int = 0
@@ -92,7 +88,7 @@ class Entry:
     @property
     def can_run_ahead(self) -> bool:
         """Whether the next decode step could be undone: all caches are of known kinds, and none needs resizing."""
-        return not self.prepared and all(has_room(part) for own in self.distinct for part in parts_of(own))
+        return all(has_room(part) for own in self.distinct for part in parts_of(own))
 
     @property
     def state_bytes(self) -> int:
@@ -189,9 +185,6 @@ def take_sessions(
     if not entry.batched:
         singles = [entry]
     else:
-        plain = all(is_plain(own) for own in entry.distinct)
-        if entry.prepared and (left or set(entry.prepared) != {entry.prepared_run} or not plain):
-            return False  # a padded prefill is only partly done, so each row's padding is unknown here
         singles = _extract_rows(entry, rows, left) if entry.is_merged else [replace(entry, batched=False)]
         for single in singles:
             position = positions[single.sessions[0]]
@@ -205,8 +198,6 @@ def _extract_rows(entry: Entry, rows: Sequence[int], left: Sequence[int]) -> lis
     """Extract `rows` of a batch as single-sequence caches. Only the rows in `left` remain in the batch."""
     singles = [Entry([], entry.pattern, sessions=[entry.sessions[row]]) for row in rows]
     for place, own in enumerate(entry.distinct):
-        if entry.prepared:
-            own.finalize()
         source = with_keys_of(own, entry.ahead.before[place]) if entry.ahead else own
         taken = [source.extract(row) for row in rows]
         del source

@@ -94,8 +94,8 @@ class CacheTable:
         self._entries.clear()
         self._verified.clear()
 
-    def cache_for(self, number: int, sessions: Sequence[int], length: int) -> Cache:
-        """The cache for a step of `length` tokens for each of `sessions`.
+    def cache_for(self, number: int, sessions: Sequence[int]) -> Cache:
+        """The cache for a step of `sessions`.
 
         Raises:
             ProtocolError: the cache does not exist or does not match the step.
@@ -107,8 +107,6 @@ class CacheTable:
             )
         if any(own not in (0, given) for own, given in zip(entry.sessions, sessions, strict=True)):
             raise ProtocolError(f"a step of sessions {sessions} on cache {number}", expected=f"{entry.sessions}")
-        if any(length > prepared for prepared in entry.prepared):
-            raise ProtocolError(f"{length} tokens on cache {number}", expected=f"those prepared: {entry.prepared}")
         return entry.full()
 
     def batch(self, number: int) -> Entry:
@@ -139,13 +137,11 @@ class CacheTable:
 
     @contextmanager
     def padded(self, number: int, counts: Sequence[int], length: int) -> Generator[None]:
-        """Wrap a step whose rows have `counts` tokens and are padded to `length`, so that the caches skip the padding.
-
-        First stages of earlier releases log `prepare` and `finalize` operations instead.
-        """
-        if min(counts) == length or (entry := self.batch(number)).prepared:
+        """Wrap a step whose rows have `counts` tokens and are padded to `length`, so that the caches skip the padding."""
+        if min(counts) == length:
             yield
             return
+        entry = self.batch(number)
         if entry.rows != len(counts):
             raise ProtocolError(f"a step of {len(counts)} rows on cache {number}", expected=f"{entry.rows}")
         padding = [length - count for count in counts]
@@ -156,11 +152,9 @@ class CacheTable:
             move_padding_left(own, padding)
             mx.eval(self._stage.state_arrays([own]))
 
-    def ran(self, number: int, sessions: Sequence[int], length: int) -> None:
-        """Record that a step of `length` tokens ran on a batch."""
-        entry = self._entry(number)
-        entry.sessions = list(sessions)
-        entry.prepared_run += length if entry.prepared else 0
+    def ran(self, number: int, sessions: Sequence[int]) -> None:
+        """Record that a step of `sessions` ran on a batch."""
+        self._entry(number).sessions = list(sessions)
 
     # --- resumed sessions -----------------------------------------------------------------------
 
@@ -296,7 +290,7 @@ class CacheTable:
                 self._add(number, copy.deepcopy(self._source(operation)))
             case "extend":
                 entry, source = self.batch(number), self._source(operation)
-                if source is entry or not source.batched or entry.prepared or source.prepared:
+                if source is entry or not source.batched:
                     raise ProtocolError(f"cache {number} cannot be extended by {operation.sources}")
                 self._check_rows(entry.rows + source.rows)
                 for own, other in zip(entry.distinct, source.distinct, strict=True):
@@ -316,22 +310,6 @@ class CacheTable:
                         own.filter(list(operation.rows))
                 entry.rows = len(operation.rows)
                 entry.sessions = [entry.sessions[row] for row in operation.rows]
-            case "prepare":
-                entry = self.batch(number)
-                lengths, padding = list(operation.rows), list(operation.padding)
-                if not len(lengths) == len(padding) == entry.rows:
-                    raise ProtocolError(f"cache {number} prepares {len(lengths)} rows", expected=f"{entry.rows}")
-                for own in entry.distinct:
-                    own.prepare(lengths=lengths, right_padding=padding)
-                entry.prepared = [length + more for length, more in zip(lengths, padding, strict=True)]
-                entry.prepared_run = 0
-            case "finalize":
-                entry = self.batch(number)
-                if not entry.prepared:
-                    raise ProtocolError(f"cache {number} is finalized", expected="to be prepared before")
-                for own in entry.distinct:
-                    own.finalize()
-                entry.prepared = []
             case "cut":
                 if len(operation.rows) != 1:
                     raise ProtocolError(f"cache {number} is cut to {operation.rows}", expected="one length")
@@ -347,7 +325,7 @@ class CacheTable:
         lengths = [held.get(session, 0) for session in entry.sessions]
         fits = len(counts) == entry.rows and all(count <= most for count, most in zip(counts, lengths, strict=True))
         can_drop = max(counts, default=0) < step.tokens if step else is_truncatable(entry.distinct)
-        if not fits or entry.prepared or not can_drop:
+        if not fits or not can_drop:
             raise ProtocolError(
                 f"rows of {lengths} tokens drop the last {list(counts)}", expected="tokens that they hold"
             )

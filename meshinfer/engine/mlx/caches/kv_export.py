@@ -81,7 +81,7 @@ def export_payloads(
 ) -> list[bytes] | None:
     """Export one row of `entry`, as in `EngineStage.export_block`. Keeps no reference to the cache's arrays."""
     distinct = list(map(with_keys_of, entry.distinct, entry.ahead.before)) if entry.ahead else entry.distinct
-    if entry.prepared or _length_of(entry, distinct, row) not in (None, length):
+    if _length_of(entry, distinct, row) not in (None, length):
         return None
     fields, start = _fields(distinct), block_start(end)
 

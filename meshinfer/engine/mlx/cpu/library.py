@@ -31,7 +31,7 @@ class KernelStatus:
     """Why the kernels are missing where they would help, and what to do."""
 
 
-def use_kernels(*, build: bool = False) -> KernelStatus:
+def use_kernels(*, build: bool) -> KernelStatus:
     """Load the CPU kernel library. Call this before the first import of `mlx.core`.
 
     Args:
@@ -41,9 +41,8 @@ def use_kernels(*, build: bool = False) -> KernelStatus:
         return KernelStatus(f"MLX's own operations: {system_name()} has fast ones")
     if not is_linux():
         return _without_port()
-    for name in ("MESHINFER_KERNELS", "MESHINFER_BLAS"):  # MESHINFER_BLAS is the variable's name in the first release.
-        if os.environ.get(name, "").lower() in _OFF:
-            return KernelStatus(f"MLX's own operations: {name} says so")
+    if os.environ.get("MESHINFER_KERNELS", "").lower() in _OFF:
+        return KernelStatus("MLX's own operations: MESHINFER_KERNELS says so")
     if "mlx.core" in sys.modules:
         return KernelStatus("MLX's own operations: MLX was loaded before the CPU kernels could be")
     try:

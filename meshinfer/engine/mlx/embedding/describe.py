@@ -23,7 +23,7 @@ from meshinfer.planning.model_card import CARD_REVISION, EmbedderCard, LayerCard
 
 
 def describe_embedder(
-    directory: Path, settings: EmbedderSettings, model_id: ModelId, digest: str = ""
+    directory: Path, settings: EmbedderSettings, model_id: ModelId, digest: str
 ) -> tuple[ModelCard, dict[FileTensor, TensorUse]]:
     """Return an embedder's model card, and for each tensor the parts of the model that use it."""
     files = checked_weight_files(directory)

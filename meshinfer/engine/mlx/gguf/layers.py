@@ -22,7 +22,7 @@ from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf import BLOCK_SIZES
 
 UNUSED = "gguf."
-"""Prefix of the tensors that mlx-lm does not use. They fill gaps in the files that earlier releases converted."""
+"""Prefix of the tensors that mlx-lm does not use. They fill gaps in stored safetensors that were converted from GGUF."""
 
 
 class BlockLayer(nn.Module):

@@ -86,11 +86,6 @@ def wire_weights(weight_bytes: int | None = None) -> None:
         log.warning("%s of weights cannot be wired, so they may be slow: %s", format_bytes(limit), error)
 
 
-def wired_bytes() -> int:
-    """The wired limit that `wire_weights` has set; 0 if nothing is wired."""
-    return _wired_bytes
-
-
 @contextmanager
 def reporting_out_of_memory() -> Generator[None]:
     """Context manager that converts allocation failures, which MLX raises as RuntimeError, to OutOfMemory."""

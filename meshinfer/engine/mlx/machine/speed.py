@@ -31,11 +31,12 @@ from functools import partial
 
 import mlx.core as mx
 
+from meshinfer.engine.interface import SampleInput
 from meshinfer.engine.mlx.cpu.library import resumer, thread_count
 from meshinfer.engine.mlx.distributed.tensor_group import TensorGroup
 from meshinfer.engine.mlx.machine.platform import Platform
 from meshinfer.engine.mlx.machine.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
-from meshinfer.engine.mlx.sampling import SampleInput, sample_tokens
+from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.engine.repeat import Clock, Times, repeat
 from meshinfer.planning.costs.cost import many_rows_seconds
 from meshinfer.system.hardware.cpu import beyond_caches, waited_seconds

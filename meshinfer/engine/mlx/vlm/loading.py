@@ -40,7 +40,7 @@ _NO_AUDIO = ModuleType("mlx_audio.dsp")
 vars(_NO_AUDIO).update(hanning=None, mel_filters=None, stft=None)
 
 
-def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights: bool = True) -> BaseVlmModel:
+def load_text_model(directory: Path, config: Mapping[str, Any], *, with_weights: bool) -> BaseVlmModel:
     """Build the language model in `directory`, a temporary directory of links, with lazy parameters.
 
     If `with_weights` is False, the parameters are random. mlx-vlm's exceptions are not caught.

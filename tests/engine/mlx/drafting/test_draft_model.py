@@ -19,6 +19,7 @@ from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation import speculative as drafting
 from meshinfer.pipeline.speculation.draft_length import DraftLength
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
+from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests import slow_except
@@ -147,7 +148,7 @@ def test_drafting_ahead_saves_the_next_draft_and_changes_none(sampling: Sampling
     model, record = sharp_model("llama"), wanted(1, PROMPT, 60, sampling)
     (answer,) = FragilePipeline("llama").run([record])
     draft = DraftModel(LoadedSeat(Stage(model, 0, len(model.layers)), "llama", VOCABULARY, 0), CONTEXT, VOCABULARY)
-    source, done, were_ready = drafting.Drafting(draft, is_alone=False), 0, []
+    source, done, were_ready = drafting.Drafting(draft, is_alone=False, times=StepTimes()), 0, []
     while done < 50:
         tokens = [*PROMPT, *answer[:done]]
         were_ready.append(bool(source._ahead))
@@ -157,6 +158,6 @@ def test_drafting_ahead_saves_the_next_draft_and_changes_none(sampling: Sampling
         count = 3 if len(were_ready) % 3 else 1  # every third step is cut short
         sampled = StepAnswer(tuple(SampledToken(1, token, "") for token in answer[done : done + count]))
         control = StepControl(cache=1, rows=((1, len(tokens) - 1, 3),), samples=True)
-        source.verified(PendingStep(1, control, 0.0, 0.0), sampled, 1.0, after_rollback=False)
+        source.verified(PendingStep(1, control, 0.0, 0.0), sampled, 1.0)
         done += count
     assert were_ready[:6] == [False, True, True, False, True, True]

@@ -60,7 +60,7 @@ def test_each_layer_is_wired_before_the_next_is_read(metal: Metal, model: Path) 
     before, wired = mx.get_active_memory(), {}
 
     def progress(loaded: int, _total: int, _next: int) -> None:
-        wired.setdefault(loaded, memory.wired_bytes() - before - MIB)
+        wired.setdefault(loaded, memory._wired_bytes - before - MIB)
 
     seat = load_seat(model, 0, None, computes_float32=False, progress=progress)
     assert len(wired) == 7
@@ -80,20 +80,20 @@ def test_a_draft_model_is_wired_in_addition(metal: Metal, model: Path) -> None:
 def test_no_more_than_the_working_set_is_wired(metal: Metal, model: Path) -> None:
     metal.working_set_bytes = 10_000
     load_seat(model, 0, None, computes_float32=False)
-    assert metal.limits[-1] == memory.wired_bytes() == 10_000
+    assert metal.limits[-1] == memory._wired_bytes == 10_000
 
 
 def test_wiring_can_be_switched_off(metal: Metal, model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHINFER_WIRED_MEMORY", "off")
     load_seat(model, 0, None, computes_float32=False)
-    assert (metal.limits, memory.wired_bytes()) == ([], 0)
+    assert (metal.limits, memory._wired_bytes) == ([], 0)
 
 
 def test_a_seat_loads_if_wiring_is_refused(metal: Metal, model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mx, "device_info", lambda: {"max_recommended_working_set_size": GIB})
     metal.working_set_bytes = 0
     assert load_seat(model, 0, None, computes_float32=False).weight_bytes
-    assert memory.wired_bytes() == 0
+    assert memory._wired_bytes == 0
 
 
 def failing(error: Exception) -> Any:

@@ -94,7 +94,7 @@ def test_unequal_sessions_and_the_prefix_cache_stay_within_the_counted_memory(tm
     stepper = MlxStage(seat, max_rows=4, max_tokens=max_step_tokens(load), context_tokens=512)
     lengths = ((1500, 200), (10, 220), (50, 220), (2000, 8))
     origin = Origin([wanted(n, [n] * prompt, answer, GREEDY) for n, (prompt, answer) in enumerate(lengths, 1)])
-    last = LastStage(origin.hear, stepper.vocab_size, 4)
+    last = LastStage(origin.hear, stepper.vocab_size, 4, stepper.sampler)
 
     def run_step(step: int, control: StepControl, tokens: Any) -> None:
         control, logits = stepper.step(control, tokens)
@@ -166,7 +166,7 @@ def test_states_windows_and_snapshots_stay_within_the_counted_memory(tmp_path: P
     stepper.set_limits(**limits, snapshots=placement.snapshots)
     lengths = (*[(470, 30)] * 4, (1300, 20), (40, 30), (200, 30), (1900, 8))
     origin = Origin([wanted(n, [n] * prompt, answer, GREEDY) for n, (prompt, answer) in enumerate(lengths, 1)])
-    last = LastStage(origin.hear, stepper.vocab_size, 4)
+    last = LastStage(origin.hear, stepper.vocab_size, 4, stepper.sampler)
 
     def run_step(step: int, control: StepControl, tokens: Any) -> None:
         control, logits = stepper.step(control, tokens)

@@ -254,11 +254,10 @@ def test_kernels_that_are_not_built_yet_are_told(kernels: Path) -> None:
 
 
 @linux
-@pytest.mark.parametrize("name", ["MESHINFER_KERNELS", "MESHINFER_BLAS"])
-def test_kernels_can_be_left_out(name: str) -> None:
-    report = in_process(build=True, **{name: "off"})
+def test_kernels_can_be_left_out() -> None:
+    report = in_process(build=True, MESHINFER_KERNELS="off")
     assert not report["library"]
-    assert f"{name} says so" in report["told"]
+    assert "MESHINFER_KERNELS says so" in report["told"]
     assert not report["slow"], "it is as wanted"
 
 
