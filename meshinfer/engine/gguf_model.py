@@ -34,7 +34,7 @@ from meshinfer.models.formats.gguf_mlx import BLOCKS, is_hybrid, mlx_config, mlx
 from meshinfer.models.formats.gguf_names import unknown_keys, unknown_tensors, unknown_tokenizer
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
-from meshinfer.planning.model_card import HYBRID_MLX, EngineCard, ModelCard
+from meshinfer.planning.model_card import EngineCard, ModelCard
 from meshinfer.text.gguf.files import write_text_files
 from meshinfer.text.gguf.llama_tokenizer import check_vocabulary
 from meshinfer.topology.arithmetic import Arithmetic
@@ -127,7 +127,7 @@ def describe(directory: Path, model_id: ModelId, digest: str) -> tuple[ModelCard
             )
             for name, each in header.stored.tensors.items()
         }
-    return replace(card, is_translated=header.has_translated_layers), uses
+    return card, uses
 
 
 def _describe(
@@ -150,7 +150,7 @@ def _describe(
     card, uses = find_engine().describe(directory, model_id, digest)
     card = replace(card, extra=_tokenizers_extra(directory), engines=(EngineCard(DEFAULT_ENGINE, card.cut_points),))
     if is_hybrid(header):
-        card = replace(card, model_type=header.architecture, engines=(EngineCard(HYBRID_MLX, card.cut_points),))
+        card = replace(card, model_type=header.architecture)
     if has_adapter:
         return card, dict(uses)
     other, its_uses = llama.describe(directory, model_id, card.digest)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
@@ -138,13 +138,31 @@ def decode_manifest(text: bytes, where: str) -> Manifest:
         CorruptModel: `text` is not a manifest, or its content is invalid.
     """
     try:
-        manifest = msgspec.json.decode(text, type=Manifest, strict=True)
+        manifest = msgspec.convert(with_current_card(msgspec.json.decode(text)), Manifest)
         check_info(manifest.info, manifest.info.card.model_id)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError, ProtocolError) as error:
         raise CorruptModel(
             f"the manifest in {where} is damaged: {error}", do=f"delete {where} and pull the model again"
         ) from error
     return manifest
+
+
+def with_current_card(stored: Any) -> Any:
+    """Migrate the card in a parsed manifest or description of a part, in place. Validation is left to the caller.
+
+    Cards stored up to 0.9.0 have some MTP heads in `extended_mtp`, and call MLX `mlx-hybrid` for hybrid GGUF files.
+    """
+    match stored:
+        case {"info": {"card": dict(card)}}:
+            engines = card.get("engines")
+            for each in (card, *(engines if isinstance(engines, list) else ())):
+                if isinstance(each, dict) and (head := each.get("extended_mtp")):
+                    each["mtp"] = head
+                if isinstance(each, dict) and each.get("engine") == "mlx-hybrid":
+                    each["engine"] = "mlx"
+        case _:
+            pass
+    return stored
 
 
 def check_info(info: ModelInfo, model_id: ModelId) -> None:

@@ -35,8 +35,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
+import msgspec
 import xxhash
 
 from meshinfer.base.bounds import between
@@ -52,7 +53,7 @@ from meshinfer.models.disk import (
 )
 from meshinfer.models.divided_tensors import DividedTensor, write_range
 from meshinfer.models.formats.filenames import STORED_RANGES
-from meshinfer.models.manifest import check_info, has_gguf
+from meshinfer.models.manifest import check_info, has_gguf, with_current_card
 from meshinfer.models.pieces import (
     ENDS,
     EVERY,
@@ -118,10 +119,11 @@ def write_description(path: Path, info: ModelInfo, index: PieceIndex) -> None:
 def read_description(path: Path) -> tuple[ModelInfo, PieceIndex] | None:
     """Read a file from `write_description`. Returns None if it is missing or invalid."""
     try:
-        found = decode(_Description, read_file(path), MAX_INDEX_BYTES)
+        stored = with_current_card(decode(dict[str, Any], read_file(path), MAX_INDEX_BYTES))
+        found = msgspec.convert(stored, _Description, builtin_types=(bytes,))
         check_info(found.info, found.info.card.model_id)
         check_index(found.index, found.info.files)
-    except (OSError, ProtocolError):
+    except (OSError, ProtocolError, msgspec.ValidationError):
         return None
     return found.info, found.index
 

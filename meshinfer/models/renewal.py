@@ -36,7 +36,7 @@ from meshinfer.models.formats.embedders import embedder_settings, task_by_name
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, mlx_refusal
-from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, with_head_card, with_stored_head
+from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, gguf_head_card, with_stored_head
 from meshinfer.models.formats.mtp import FAMILIES, head_files
 from meshinfer.models.formats.vision import VISION_FAMILIES, vision_card
 from meshinfer.models.manifest import has_code
@@ -136,7 +136,8 @@ def _with_gguf_head(directory: Path, card: ModelCard) -> ModelCard:
     if is_known or not card.on_engine(LLAMA_ENGINE) or not (files := stored_gguf(directory)):
         return card
     header = with_stored_head(read_model_header(files, vocabulary=False), directory)
-    engines = (with_head_card(each, header) if each.engine == LLAMA_ENGINE else each for each in card.engines)
+    head = gguf_head_card(header)
+    engines = (replace(each, mtp=head) if each.engine == LLAMA_ENGINE else each for each in card.engines)
     return replace(card, engines=tuple(engines))
 
 

@@ -169,24 +169,7 @@ class EngineCard:
     empty if no stage needs such caches.
     """
     mtp: MtpCard | None = None
-    """The MTP head of a GGUF file, which only llama.cpp runs.
-
-    It is not in `ModelCard.mtp`, which earlier releases would pass to MLX.
-    """
-    extended_mtp: MtpCard | None = None
-    """An MTP head that only nodes with `NodeCard.uses_extended_mtp` can run.
-
-    It is separate from `mtp` so that earlier releases ignore it, instead of placing it on a node that cannot run it.
-    """
-
-    @property
-    def any_head(self) -> MtpCard | None:
-        return self.extended_mtp or self.mtp
-
-    @property
-    def name(self) -> str:
-        """The engine's name in node cards and placements, where `HYBRID_MLX` is plain `mlx`."""
-        return "mlx" if self.engine == HYBRID_MLX else self.engine
+    """The MTP head of a GGUF file, which only llama.cpp runs. MLX's is `ModelCard.mtp`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,8 +248,6 @@ class ModelCard:
 
     None for a language model.
     """
-    is_translated: bool = False
-    """Whether the GGUF file is in Ollama's dialect, which only nodes with `NodeCard.translates_gguf` can run."""
     file_type: Annotated[int, between(-1, 2**16)] = -1
     """`general.file_type` of a GGUF file: its mix of formats, such as Q4_K_M. -1: not known."""
     has_resident_experts: bool = False
@@ -274,33 +255,26 @@ class ModelCard:
 
     It cannot read them from disk one by one if they are converted at load time, as from FP8, or have an adapter.
     """
-    extended_mtp: MtpCard | None = None
-    """Used instead of `mtp` for a head that only nodes with `NodeCard.uses_extended_mtp` can run."""
 
     @property
     def engine_names(self) -> tuple[str, ...]:
         """The names of the engines that can run the model."""
-        return tuple(each.name for each in self.engines) or ("mlx",)
+        return tuple(each.engine for each in self.engines) or ("mlx",)
 
     def on_engine(self, engine: str) -> EngineCard | None:
         """The model's `EngineCard` for `engine`, or None if that engine cannot run the model."""
         listed = self.engines or (EngineCard("mlx", self.cut_points),)
-        return next((each for each in listed if each.name == engine), None)
-
-    @property
-    def mlx_head(self) -> MtpCard | None:
-        """The model's MTP head for MLX, or None."""
-        return self.extended_mtp or self.mtp
+        return next((each for each in listed if each.engine == engine), None)
 
     @property
     def any_head(self) -> MtpCard | None:
         """The model's MTP head, whichever engine runs it."""
-        return self.mlx_head or next((each.any_head for each in self.engines if each.any_head), None)
+        return self.mtp or next((each.mtp for each in self.engines if each.mtp), None)
 
     @property
     def is_separate_head(self) -> bool:
         """Whether the card describes a standalone MTP head instead of a whole model."""
-        return self.draft is None and self.mlx_head is not None and bool(self.mlx_head.separate_for)
+        return self.draft is None and self.mtp is not None and bool(self.mtp.separate_for)
 
     def step_tokens(self, prefill_chunk_tokens: int) -> int:
         """Maximum tokens of one session in a step: a prefill chunk or, if longer, an image that cannot be split."""
@@ -365,11 +339,6 @@ class ModelCard:
         return STATE_ELEMENT_BYTES * sum(layer.state_elements for layer in self.layers[start:end])
 
 
-HYBRID_MLX = "mlx-hybrid"
-"""The engine name for MLX in the card of a GGUF file with linear attention.
-
-The distinct name hides the entry from earlier releases, so that they run such files only on llama.cpp.
-"""
 CARD_REVISION = 3
 """Version of the model card's contents.
 
@@ -419,8 +388,8 @@ def without_mtp(card: ModelCard) -> ModelCard:
     """Return `card` with its MTP heads removed, for all engines."""
     if card.any_head is None:
         return card
-    engines = tuple(replace(each, mtp=None, extended_mtp=None) for each in card.engines)
-    return replace(card, mtp=None, extended_mtp=None, engines=engines)
+    engines = tuple(replace(each, mtp=None) for each in card.engines)
+    return replace(card, mtp=None, engines=engines)
 
 
 def can_drop_drafts(card: ModelCard) -> bool:
@@ -450,13 +419,13 @@ def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:
         raise BadInput(f"{draft.model_id} as its own draft model", expected="a smaller model with the same vocabulary")
     # Drop the model's own MTP head, because a session can have only one source of draft tokens.
     card = without_mtp(card)
-    if (head := draft.mlx_head) and head.separate_for:
+    if (head := draft.mtp) and head.separate_for:
         if card.model_type not in head.separate_for or draft.hidden_size != card.hidden_size:
             raise BadInput(
                 f"{draft.model_id} is the MTP head of another model than {card.model_id}",
                 expected="a head that was trained with that model",
             )
-        return replace(card, draft=draft, mtp=draft.mtp, extended_mtp=draft.extended_mtp)
+        return replace(card, draft=draft, mtp=draft.mtp)
     for each in (card, draft):
         if not can_drop_drafts(each):
             raise BadInput(

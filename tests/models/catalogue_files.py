@@ -88,12 +88,7 @@ def described(file: ListedFile, directory: Path) -> ModelCard:
     else:
         _write_mlx(file, config, directory)
         card = describe_model(directory, model_id, digest=model_id)
-    engines = tuple(
-        replace(
-            each, **{name: replace(head, spans=()) for name in ("mtp", "extended_mtp") if (head := getattr(each, name))}
-        )
-        for each in card.engines
-    )
+    engines = tuple(replace(each, mtp=each.mtp and replace(each.mtp, spans=())) for each in card.engines)
     return replace(card, vision=None, engines=engines)
 
 

@@ -80,7 +80,7 @@ def test_a_gguf_model_and_a_part_that_were_stored_earlier_get_their_head(gguf_st
     manifest, before = gguf_store.manifest(TINY), gguf_store.with_index(TINY)
     assert manifest is not None
     assert before is not None
-    assert before.info.card.mtp is None, "earlier releases would run it on MLX"
+    assert before.info.card.mtp is None, "only llama.cpp runs it"
     old = replace(manifest.info, card=replace(without_mtp(manifest.info.card), revision=1))
     parts = PartStore(tmp_path / "other")
     (gguf_store.path(TINY) / MANIFEST).write_bytes(encode_manifest(replace(manifest, info=old)))

@@ -16,7 +16,7 @@ from typing import Any
 
 from meshinfer.models.formats.filenames import MTP_HEAD
 from meshinfer.models.formats.gguf import GGML_TYPES, GgufHeader, GgufTensor, read_header
-from meshinfer.planning.model_card import EngineCard, MtpCard, TensorBytes
+from meshinfer.planning.model_card import MtpCard, TensorBytes
 
 _IN_EVERY_HEAD = ("nextn.eh_proj", "nextn.enorm", "nextn.hnorm")
 _ROUTER = "ffn_gate_inp"
@@ -37,8 +37,6 @@ HEAD_TENSORS: dict[str, tuple[str, ...]] = {
 
 For each architecture, a test compares the model split into stages with the unsplit model.
 """
-_NEWER = frozenset({"deepseek4", "glm5-next", "qwen4exp"})
-"""Architectures that nodes on release 0.6.0 can run, but without their MTP heads."""
 _READING_ALL_STREAMS = frozenset({"deepseek4", "qwen4exp"})
 _INDEXER_ROWS = {"glm5-next": 3, "qwen4exp": 2}
 """Rows that the attention indexer caches per token, for MTP heads with sparse attention."""
@@ -132,16 +130,6 @@ def gguf_head_card(header: GgufHeader) -> MtpCard | None:
     spans = tuple((tensor.file.name, tensor.offset, tensor.end) for tensor in tensors)
     streams = header.get("hyper_connection.count", 1) if header.architecture in _READING_ALL_STREAMS else 1
     return MtpCard(weights, _kv_elements_per_token(header), spans, streams=streams)
-
-
-def with_head_card(engine: EngineCard, header: GgufHeader) -> EngineCard:
-    """Add the MTP head to llama.cpp's engine card.
-
-    A head that release 0.6.0 cannot run goes into the field `extended_mtp`, which that release ignores.
-    """
-    head = gguf_head_card(header)
-    is_newer = header.architecture in _NEWER or _separate_file(header)
-    return replace(engine, extended_mtp=head) if is_newer else replace(engine, mtp=head)
 
 
 def _kv_elements_per_token(header: GgufHeader) -> int:

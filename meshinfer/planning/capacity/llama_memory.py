@@ -152,7 +152,7 @@ class LlamaNeeds:
         self._compute = self._compute_bytes(sizes, self._chunk, self._pool_tokens)
         self._mtp, self._mtp_host_bytes = DeviceBytes(), 0
         """The MTP head's memory on the last stage's last device, and in that stage's RAM (excluding the embedding)."""
-        if engine and (head := engine.any_head):
+        if engine and (head := engine.mtp):
             cells = MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS
             compute = self._compute_bytes(sizes, MTP_CHUNK_TOKENS, cells) + 2 * card.vocab_size * _FLOAT_BYTES
             self._mtp = DeviceBytes(_stored(head.weights), 2 * head.kv_elements_per_token * cells, compute)

@@ -227,7 +227,7 @@ def mtp_bytes(card: ModelCard, start: int, arithmetic: Arithmetic) -> tuple[int,
     twice while the window slides. The memory is counted for every rank of a tensor group, though only the first rank
     holds the head.
     """
-    if (head := card.mlx_head) is None:
+    if (head := card.mtp) is None:
         return 0, 0
     embedding = card.embedding.resident(arithmetic) if start and not card.tied_embeddings else 0
     elements_per_token = head.kv_elements_per_token + 2 * head.streams * card.hidden_size
@@ -437,7 +437,7 @@ class RangeNeeds:
         """Compute the memory needs of one of `ranks` tensor ranks. Activations are counted in full for each rank."""
         prefill_chunk_tokens = card.step_tokens(prefill_chunk_tokens)
         embedding = card.embedding.resident(arithmetic)
-        tied = embedding if card.tied_embeddings or card.mlx_head else 0
+        tied = embedding if card.tied_embeddings or card.mtp else 0
         # Most layers of a model are equal, so each distinct one is computed once.
         bytes_of: dict[LayerCard, int] = {}
         for index, layer in enumerate(card.layers):

@@ -76,7 +76,7 @@ def suitable_drafts(card: ModelCard, stored: Iterable[ModelCard]) -> list[ModelC
         except BadInput:
             return False
         if draft.is_separate_head:
-            return not card.engines and card.mlx_head is None
+            return not card.engines and card.mtp is None
         is_alike = abs(draft.vocab_size - card.vocab_size) <= _PADDING_TOKENS
         return is_alike and not draft.embedder and share(draft) <= LARGEST_SHARE
 

@@ -35,8 +35,8 @@ def can_run_head(card: ModelCard, placement: Placement, own_nodes: Sequence[Node
         return False
     if placement.engine_of(placement.seats[-1]) == LLAMA_ENGINE:
         engine = card.on_engine(LLAMA_ENGINE)
-        return bool(engine and engine.any_head)
-    return card.mlx_head is not None and placement.engines == MLX_ALONE
+        return bool(engine and engine.mtp)
+    return card.mtp is not None and placement.engines == MLX_ALONE
 
 
 def is_head_worth_it(with_room: Plan, without: Plan) -> bool:

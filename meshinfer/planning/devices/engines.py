@@ -87,5 +87,5 @@ def cut_points(card: ModelCard, engines: Iterable[str]) -> tuple[int, ...]:
 def on_engines(card: ModelCard, engines: Engines) -> ModelCard:
     """Restrict `card` to what all `engines` support. Tensor parallelism and `ModelCard.mtp` need MLX on every seat."""
     if engines != MLX_ALONE:
-        return replace(card, cut_points=cut_points(card, engines), tensor_degrees=(), mtp=None, extended_mtp=None)
+        return replace(card, cut_points=cut_points(card, engines), tensor_degrees=(), mtp=None)
     return replace(card, cut_points=cut_points(card, engines)) if card.engines else card

@@ -48,7 +48,7 @@ def test_a_pull_adds_the_head_and_keeps_the_digest(
             earlier.setattr(hub_gguf, "chosen_head", lambda *_: None)  # pyright: ignore[reportUnknownLambdaType]
             before = get(store, REPOSITORY).card
         after = get(store, REPOSITORY, notify=notes.append).card
-    assert (before.any_head, after.engines[0].mtp, before.digest) == (None, None, after.digest)
+    assert (before.any_head, before.digest) == (None, after.digest)
     assert after.any_head is not None
     assert {file for file, _, _ in after.any_head.spans} == {MTP_HEAD}
     assert f"{REPOSITORY} now has its MTP head." in notes

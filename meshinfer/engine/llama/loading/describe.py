@@ -31,7 +31,7 @@ from meshinfer.models.formats.extras import LLAMA
 from meshinfer.models.formats.filenames import MTP_HEAD, PROJECTOR
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, kind_of, read_header, read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_architectures import VERDICTS, llama_refusal
-from meshinfer.models.formats.gguf_mtp import with_head_card, with_stored_head
+from meshinfer.models.formats.gguf_mtp import gguf_head_card, with_stored_head
 from meshinfer.models.formats.projector import Projector
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, UNUSED, TensorUse
 from meshinfer.planning.model_card import (
@@ -90,7 +90,8 @@ def describe(
     uses = {(each.file.name, name): TensorUse(cuts.tensor_use(header, name)) for name, each in header.tensors.items()}
     if (file := directory / MTP_HEAD).exists():
         uses |= {(MTP_HEAD, name): TensorUse(UNUSED) for name in read_header(file, vocabulary=False).tensors}
-        card = replace(card, engines=(with_head_card(card.engines[0], with_stored_head(header, directory)),))
+        head = gguf_head_card(with_stored_head(header, directory))
+        card = replace(card, engines=(replace(card.engines[0], mtp=head),))
     if projector := Projector.stored_in(directory):
         # The projector's tensors belong to no layer: `VisionCard.spans` lists their bytes instead.
         uses |= {(PROJECTOR, name): TensorUse(UNUSED) for name in projector.header.tensors}
@@ -134,7 +135,7 @@ def engine_card(header: GgufHeader) -> EngineCard:
     if points and (reason := _NOT_SHOWN.get(VERDICTS.get(header.architecture, "untested"))):
         points, why_whole = (), reason.format(header.architecture)
     card = EngineCard(LLAMA_ENGINE, points, why_whole, has_cache_per_sequence(header), _placeholders(header, points))
-    return with_head_card(card, header)
+    return replace(card, mtp=gguf_head_card(header))
 
 
 def _placeholders(header: GgufHeader, points: Sequence[int]) -> tuple[tuple[int, ...], ...]:

@@ -168,8 +168,7 @@ def describe_with_uses(
         head_flops_per_token=2 * structure.logits_size * hidden,
         embedding_row=_per(tensor_bytes(shares.first, more), vocabulary),
         tensor_degrees=tensor_degrees(model, text),
-        mtp=None if needed_extra(config) else _own_head(directory, model),
-        extended_mtp=_own_head(directory, model) if needed_extra(config) else None,
+        mtp=_own_head(directory, model),
         vision=vision_card(directory, structure.layer_count, hidden, vocabulary),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
         has_own_caches=not all(map(knows_formats, make_prompt_cache(model))),
@@ -268,7 +267,6 @@ def _separate_head_card(directory: Path, model_id: ModelId, digest: str) -> Mode
         raise CorruptModel(f"{directory} holds no tensors", do="pull the model again")
     config, head = read_json(directory / CONFIG), _head_card(layers)
     head = replace(head, separate_for=tuple(name for name, its in FAMILIES.items() if its == family_of(config)))
-    extra = needed_extra(config)
     return ModelCard(
         model_id=model_id,
         digest=digest,
@@ -285,11 +283,8 @@ def _separate_head_card(directory: Path, model_id: ModelId, digest: str) -> Mode
         float_bytes_per_element=layers.parts.norm_weight.dtype.size,
         weight_kind=weight_kind(layers.model, parameters_of(layers.model).values()),
         revision=CARD_REVISION,
-        extra=extra,
-        # Nodes on meshinfer 0.6.0 cannot run mlx-vlm's MTP heads. Show them a head that matches no model, so that they
-        # do not mistake it for a draft model.
-        mtp=replace(head, separate_for=(config["model_type"],)) if extra else head,
-        extended_mtp=head if extra else None,
+        extra=needed_extra(config),
+        mtp=head,
     )
 
 

@@ -88,15 +88,13 @@ def test_it_drafts_as_mlx_vlm_does(cuts: tuple[int, ...], bits: int, tmp_path: P
         assert drafted == drafts_of_mlx_vlm(whole.language_model, drafter, tokens, most)
 
 
-def test_a_separate_head_equals_the_embedded_one_and_earlier_releases_place_neither(tmp_path: Path):
+def test_a_separate_head_equals_the_embedded_one(tmp_path: Path):
     write_with_head(tmp_path / "model", tmp_path / "head", 4)
     model, head = (describe_model(tmp_path / name, ModelId(name)) for name in ("model", "head"))
-    assert model.mtp is None
-    assert model.extended_mtp is not None
-    assert head.mtp is not None
-    assert model.model_type not in head.mtp.separate_for
-    assert with_draft(model, head).mlx_head == head.extended_mtp
-    inputs = [mx.random.normal((1, 5, count * model.hidden_size)) for count in (1, model.extended_mtp.streams)]
+    assert model.mtp is not None
+    assert head.is_separate_head
+    assert with_draft(model, head).mtp == head.mtp
+    inputs = [mx.random.normal((1, 5, count * model.hidden_size)) for count in (1, model.mtp.streams)]
     heads: list[Any] = [open_head(tmp_path / name) for name in ("model", "head")]
     embedded, separate = (each(*inputs, each.make_cache()) for each in heads)
     assert mx.array_equal(embedded, separate)
@@ -108,8 +106,8 @@ def test_a_model_that_0_6_0_stored_gets_its_head_once(tmp_path: Path):
     card = pull(str(add_tokenizer(tmp_path / "model")), store, lambda _: None).card
     manifest = store.manifest(card.model_id)
     assert manifest is not None
-    assert card.extended_mtp is not None
-    info = replace(manifest.info, card=replace(card, extended_mtp=None))
+    assert card.mtp is not None
+    info = replace(manifest.info, card=replace(card, mtp=None))
     old = replace(manifest, info=info, made_by="meshinfer 0.6.0")
     (store.path(card.model_id) / MANIFEST).write_bytes(encode_manifest(old))
     assert [renew_all(store, ProgressObserver()) for _ in range(2)] == [(card.model_id,), ()]
