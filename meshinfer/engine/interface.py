@@ -128,8 +128,7 @@ class Engine(Protocol):
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> Embedder:
         """Load a whole embedding model or reranker as a single seat. `load` describes the arguments."""
-        del load, progress, files_pending
-        raise BadInput("this engine runs no embedding models")
+        ...
 
     def rebind(self, load: LoadSeat) -> None:
         """Reuse the most recently loaded stage for a new placement (epoch) in which its seat has the same layers."""
@@ -375,15 +374,12 @@ class EngineStage(Protocol):
         ...
 
     def take_snapshot(self, session: int, length: int) -> Snapshot:
-        """Take a snapshot of a session that has `length` tokens and is alone in its batch.
-
-        A stage must implement this if it sets `needs_snapshots`.
-        """
-        raise NotImplementedError
+        """Take a snapshot of a session that has `length` tokens and is alone in its batch."""
+        ...
 
     def restore_snapshot(self, session: int, snapshot: Any) -> None:
         """Roll a session's cache back to a snapshot. The restrictions of `truncate` on batched sessions apply."""
-        raise NotImplementedError
+        ...
 
     def export_block(
         self, source: Any, length: int, end: int, *, with_state: bool
@@ -399,20 +395,19 @@ class EngineStage(Protocol):
         Returns:
             One payload for each layer, or None if the block cannot be exported at present.
         """
-        del source, length, end, with_state
-        return None
+        ...
 
     def import_blocks(self, blocks: Iterable[KvBlock]) -> SequenceCache:
         """Build a detached KV cache from consecutive stored blocks, which are read one at a time.
 
-        The blocks must match this stage's layers and `block_format`. A stage with a `block_format` must implement this.
+        The blocks must match this stage's layers and `block_format`.
 
         Raises:
             ProtocolError: the blocks are not consecutive, a payload does not match its layer, or the last block
                 lacks a needed state.
             OutOfMemory: an allocation failed, which may also raise MemoryError. The stage stays usable.
         """
-        raise NotImplementedError
+        ...
 
     def prefill_layers(self, layers: range, tokens: int) -> LayerPrefill:
         """Start prefilling a sequence of up to `tokens` tokens on a subrange of this stage's layers.
@@ -425,8 +420,7 @@ class EngineStage(Protocol):
         Raises:
             MeshinferError: the model cannot be cut there, or memory is short.
         """
-        del layers, tokens
-        raise BadInput("this engine cannot prefill a part of its layers")
+        ...
 
     def batches(self) -> Mapping[int, int]:
         """For each session in a padded batch, the number of that batch."""

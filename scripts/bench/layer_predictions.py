@@ -30,7 +30,7 @@ from mlx import nn
 from mlx.utils import tree_flatten
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
+from meshinfer.engine.mlx.loading.describe import describe_with_uses
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine.speed import RUNNER_GRAPHS, measure_speeds
 from meshinfer.engine.mlx.stage import Stage
@@ -151,7 +151,7 @@ def main() -> None:
     for model_type in options.only:
         with tempfile.TemporaryDirectory() as name:
             write_model(Path(name), model_type)
-            card = describe_model(Path(name), ModelId(f"random/{model_type}"), digest="0")
+            card, _ = describe_with_uses(Path(name), ModelId(f"random/{model_type}"), digest="0")
             card = with_kv_format(card, options.kv_cache)
             floats = {"computes_float32": platform.computes_float32, "keeps_weights": platform.keeps_weights}
             stage = load_seat(Path(name), 0, None, **floats).stage

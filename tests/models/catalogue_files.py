@@ -26,7 +26,7 @@ from mlx import nn
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine import gguf_model
-from meshinfer.engine.mlx.loading.describe import describe_model
+from meshinfer.engine.mlx.loading.describe import describe_with_uses
 from meshinfer.engine.mlx.loading.loader import model_classes, parameters_of
 from meshinfer.engine.mlx.vlm.loading import build_model
 from meshinfer.models import catalogue_cards
@@ -87,7 +87,7 @@ def described(file: ListedFile, directory: Path) -> ModelCard:
         card, _ = gguf_model.describe(directory, model_id, digest=model_id)
     else:
         _write_mlx(file, config, directory)
-        card = describe_model(directory, model_id, digest=model_id)
+        card, _ = describe_with_uses(directory, model_id, digest=model_id)
     engines = tuple(replace(each, mtp=each.mtp and replace(each.mtp, spans=())) for each in card.engines)
     return replace(card, vision=None, engines=engines)
 

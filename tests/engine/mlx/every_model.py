@@ -23,10 +23,10 @@ from mlx_lm.utils import load_model
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.models.formats.runnable import is_supported
 from tests.engine.mlx import tiny_models
+from tests.engine.mlx.cards import describe_model
 from tests.pipeline.local_pipeline import CHUNK, EARLY, LATE, LocalPipeline, stepper_of
 
 TOKENS = 4

@@ -12,12 +12,12 @@ from mlx_lm.utils import load_tokenizer
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import SampleInput
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.models.catalogue_cards import catalogue_card
 from meshinfer.wire.records import Sampling
 from tests import slow_except
+from tests.engine.mlx.cards import describe_model
 
 pytestmark = pytest.mark.ci
 

@@ -94,7 +94,7 @@ def test_the_gpu_path_gives_the_same_tokens(name: str, monkeypatch: pytest.Monke
     assert instance.steppers[0]._steps < len(answers[1])
 
 
-def test_stages_of_earlier_releases_get_no_draft_tokens(monkeypatch: pytest.MonkeyPatch):
+def test_stages_get_no_draft_tokens_unless_all_can_roll_back(monkeypatch: pytest.MonkeyPatch):
     draft_partly_right(monkeypatch, RECORDS, answers := plain("gemma3_text", *RECORDS))
     pipeline = FragilePipeline("gemma3_text")
     assert pipeline.run(RECORDS[2:]) == answers[2:]

@@ -101,11 +101,6 @@ _UNBOUNDED_CONTEXT = 2**20
 """Context length in the card of a state-space model. Such a model has no limit, but the card needs a number."""
 
 
-def describe_model(directory: Path, model_id: ModelId, digest: str = "") -> ModelCard:
-    """Compute the card of the model in `directory`. See `describe_with_uses`."""
-    return describe_with_uses(directory, model_id, digest)[0]
-
-
 def describe_with_uses(
     directory: Path, model_id: ModelId, digest: str = ""
 ) -> tuple[ModelCard, dict[FileTensor, TensorUse]]:

@@ -32,7 +32,6 @@ _FAILED_ALLOCATION = re.compile(
     r"|bad_alloc|alloc(ation)?_failed",  # errors of C++ and cuDNN
     re.IGNORECASE,
 )
-_wired_bytes = 0
 _limit_bytes = math.inf
 
 
@@ -72,7 +71,6 @@ def wire_weights(weight_bytes: int | None = None) -> None:
     MESHINFER_WIRED_MEMORY=off disables wiring. If arrays other than weights exist, pass `weight_bytes` to limit the
     wired size. In that case, the weights must already be wired.
     """
-    global _wired_bytes  # noqa: PLW0603 - MLX's limit belongs to the process, and cannot be read
     most = int(mx.device_info().get("max_recommended_working_set_size", 0))  # only Metal reports this limit
     if not most or os.environ.get("MESHINFER_WIRED_MEMORY", "").lower() in ("off", "0", "false", "no"):
         return
@@ -81,7 +79,6 @@ def wire_weights(weight_bytes: int | None = None) -> None:
     limit = min(most, (mx.get_active_memory() if weight_bytes is None else weight_bytes) + _HEAP_BYTES)
     try:
         mx.set_wired_limit(limit)
-        _wired_bytes = limit
     except (ValueError, RuntimeError) as error:
         log.warning("%s of weights cannot be wired, so they may be slow: %s", format_bytes(limit), error)
 

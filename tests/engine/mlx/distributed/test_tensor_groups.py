@@ -11,9 +11,9 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from tests import slow_except
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.every_model import model_types, tiny_config, write_weights
 from tests.engine.mlx.gguf.mlx_folder import write_mlx_folder
 from tests.engine.mlx.rank_threads import Meeting, greedy, load_rank, on_all_ranks

@@ -17,10 +17,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import SampleInput
 from meshinfer.engine.mlx.drafting import mtp_head
 from meshinfer.engine.mlx.drafting.mtp_layers import ModelParts, open_head
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import open_model
 from meshinfer.pipeline.speculation import mtp
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.mtp_kit import CONFIGS, WIDTH, Tensors, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline

@@ -18,7 +18,6 @@ from mlx.utils import tree_flatten
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.drafting.mtp_layers import open_head
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.vlm.loading import import_for
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.manifest import encode_manifest
@@ -28,6 +27,7 @@ from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.planning.model_card import with_draft
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.mtp_kit import add_tokenizer
 from tests.engine.mlx.vlm_models import write_model
 from tests.engine.test_conformance import PROMPT, SUBJECTS, Model, Pipeline

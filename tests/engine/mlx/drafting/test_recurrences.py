@@ -9,10 +9,10 @@ import pytest
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.wire.steps import CacheOperation, StepControl
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.every_model import SKIPPED, model_types, write_weights
 from tests.engine.mlx.rank_threads import Meeting, load_rank, on_all_ranks
 from tests.pipeline.local_pipeline import stepper_of

@@ -21,7 +21,6 @@ from meshinfer.engine.mlx.experts import expert_cache, expert_reads
 from meshinfer.engine.mlx.experts.expert_cache import ExpertCounts
 from meshinfer.engine.mlx.gguf.layers import BlockEmbedding, BlockLayer
 from meshinfer.engine.mlx.loading import describe, tensor_uses
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.loading.structure import layers_of
 from meshinfer.engine.mlx.machine.platform import prepare_process
@@ -39,6 +38,7 @@ from meshinfer.topology.placement import EXPERT_READ_BUFFERS
 from scripts.bench.gguf_shapes import HYBRID_MOE, write_gguf
 from tests import slow_except
 from tests.engine.mlx import every_model, vlm_models
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.cpu.test_narrow_prefill import in_bits
 from tests.engine.mlx.gguf.stored_kit import tiny_stored, with_config
 from tests.engine.mlx.gpu_path_kit import on_a_cpu, path

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.models.disk import directory_name
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
@@ -22,6 +21,7 @@ from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.messages import ModelInfo
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.gguf.stored_kit import HYBRIDS, tiny_stored
 from tests.engine.mlx.gguf.test_weights import load, logits
 from tests.engine.mlx.gguf.tiny_gguf import CONVERTED, TinyGguf, blocks_of

@@ -15,13 +15,13 @@ from mlx_lm.utils import load_tokenizer
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.gguf_model import derive_files
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat, parameters_of
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.gguf import read_header, read_model_header
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, mlx_refusal
 from meshinfer.text.model import TextModel
 from meshinfer.topology.arithmetic import Arithmetic
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.gguf.tiny_gguf import HEADS, HIDDEN, KV_HEADS, LAYERS, TinyGguf, blocks_of, float16, float32, text
 
 

@@ -17,12 +17,13 @@ from mlx_lm.tuner.utils import linear_to_lora_layers
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.gguf_model import derive_files
-from meshinfer.engine.mlx.loading.describe import describe_model, describe_with_uses
+from meshinfer.engine.mlx.loading.describe import describe_with_uses
 from meshinfer.engine.mlx.loading.loader import load_seat, open_model, parameters_of
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.adapters import STORED_ADAPTER
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.gguf.tiny_gguf import CONVERTED, HEADS, HIDDEN, KV_HEADS, TinyGguf
 from tests.engine.mlx.tiny_models import write_model
 

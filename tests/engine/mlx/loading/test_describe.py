@@ -12,7 +12,6 @@ from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat, open_model, parameters_read_by
 from meshinfer.engine.mlx.loading.structure import Structure, arrays_in
 from meshinfer.engine.mlx.stage import Stage
@@ -20,6 +19,7 @@ from meshinfer.planning.capacity.memory import cache_bytes
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.wire.codec import decode, encode
 from tests import slow_except
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.tiny_models import CONFIGS, USUAL, VOCABULARY, config_of, write_model
 
 NAME = ModelId("tests/tiny")

@@ -16,7 +16,6 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.loading.slow_tokenizer import build_tokenizer
 from meshinfer.models.formats.own_code import DECISION, trust_code
@@ -26,6 +25,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import fetch_from_peer
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.tiny_models import write_model
 
 ID = ModelId("own/model")

@@ -13,8 +13,8 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import load_model
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.tiny_models import config_of, make_model
 
 WIDE = {"hidden_size": 64, "head_dim": 16, "intermediate_size": 64}

@@ -15,7 +15,6 @@ from meshinfer.base.errors import CorruptModel, OutOfMemory
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.engine.mlx.loading.loader import load_seat
-from meshinfer.engine.mlx.machine import memory
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.runner_control import Loaded, LoadSeat, RunnerFailed
 from tests.engine.mlx.tiny_models import write_model
@@ -44,7 +43,6 @@ def metal(monkeypatch: pytest.MonkeyPatch) -> Metal:
     metal = Metal()
     monkeypatch.setattr(mx, "device_info", metal.device_info)
     monkeypatch.setattr(mx, "set_wired_limit", metal.set_wired_limit)
-    monkeypatch.setattr(memory, "_wired_bytes", 0)
     monkeypatch.delenv("MESHINFER_WIRED_MEMORY", raising=False)
     return metal
 
@@ -60,7 +58,7 @@ def test_each_layer_is_wired_before_the_next_is_read(metal: Metal, model: Path) 
     before, wired = mx.get_active_memory(), {}
 
     def progress(loaded: int, _total: int, _next: int) -> None:
-        wired.setdefault(loaded, memory._wired_bytes - before - MIB)
+        wired.setdefault(loaded, [0, *metal.limits][-1] - before - MIB)
 
     seat = load_seat(model, 0, None, computes_float32=False, progress=progress)
     assert len(wired) == 7
@@ -80,20 +78,20 @@ def test_a_draft_model_is_wired_in_addition(metal: Metal, model: Path) -> None:
 def test_no_more_than_the_working_set_is_wired(metal: Metal, model: Path) -> None:
     metal.working_set_bytes = 10_000
     load_seat(model, 0, None, computes_float32=False)
-    assert metal.limits[-1] == memory._wired_bytes == 10_000
+    assert metal.limits[-1] == 10_000
 
 
 def test_wiring_can_be_switched_off(metal: Metal, model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHINFER_WIRED_MEMORY", "off")
     load_seat(model, 0, None, computes_float32=False)
-    assert (metal.limits, memory._wired_bytes) == ([], 0)
+    assert metal.limits == []
 
 
 def test_a_seat_loads_if_wiring_is_refused(metal: Metal, model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mx, "device_info", lambda: {"max_recommended_working_set_size": GIB})
     metal.working_set_bytes = 0
     assert load_seat(model, 0, None, computes_float32=False).weight_bytes
-    assert memory._wired_bytes == 0
+    assert metal.limits == []
 
 
 def failing(error: Exception) -> Any:

@@ -15,7 +15,6 @@ import pytest
 from mlx.utils import tree_flatten
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
@@ -32,6 +31,7 @@ from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.tiny_models import config_of, make_model
 from tests.pipeline.local_pipeline import LockstepBatch
 from tests.pipeline.pipeline_kit import GREEDY, write_tiny_llama

@@ -19,7 +19,6 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.distributed.buffers import to_bytes
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import parameters_of
 from meshinfer.engine.mlx.machine.memory_trial import LEFT_SHARE, STEPS, Pressure, try_memory
 from meshinfer.engine.mlx.machine.platform import Platform, prepare_process, uses_gpu_path
@@ -30,6 +29,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import RECURRENCES, is_plausible
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of
 from tests import slow_except
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.tiny_models import write_model
 
 SMALL = LayerShape(hidden=256, intermediate=512, heads=4, kv_heads=2, vocabulary=1000)

@@ -12,10 +12,10 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.cpu import fallbacks
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import open_model
 from meshinfer.engine.mlx.loading.tensor_uses import tensor_places
 from meshinfer.engine.mlx.vlm import qwen4_attention
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.makers.test_checkpoints import loaded, needs_kernels, notices
 from tests.engine.mlx.vision.test_vlm import difference, logits_of, stages_of
 from tests.engine.mlx.vlm_models import REAL_WIDTHS, write_model

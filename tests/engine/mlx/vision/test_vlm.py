@@ -15,7 +15,7 @@ import pytest
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.mlx.loading.describe import describe_model, describe_with_uses
+from meshinfer.engine.mlx.loading.describe import describe_with_uses
 from meshinfer.engine.mlx.loading.loader import load_seat, open_model, parameters_of, parameters_read_by
 from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.loading.tensor_uses import tensor_places
@@ -25,6 +25,7 @@ from meshinfer.engine.mlx.vlm.mapped import MappedFiles
 from meshinfer.models.formats.extras import VLM_FAMILIES, VLM_PACKAGE, VLM_VERSION
 from meshinfer.models.pieces import FIRST, LAST, UNUSED
 from tests import slow_except
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.mlx.vlm.mac_constants import as_on_a_mac
 from tests.engine.mlx.vlm_models import CONFIGS, MAIN_TYPES, write_model

@@ -11,13 +11,13 @@ import mlx.core as mx
 
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.caches.cache_parts import copy_of_cache, drop_keys, unwrap_windows
-from meshinfer.engine.mlx.loading.describe import describe_model
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, open_model
 from meshinfer.engine.mlx.loading.structure import layers_of
 from meshinfer.engine.mlx.loading.tensor_uses import tensor_places
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.vlm.loading import import_for
 from meshinfer.models.formats.config import read_json
+from tests.engine.mlx.cards import describe_model
 from tests.engine.mlx.every_model import Outcome
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.local_pipeline import EARLY, LATE, LocalPipeline, stepper_of
