@@ -68,7 +68,7 @@ def test_the_prefix_cache_of_llama_cpp_is_kept(opened: RunningAgent) -> None:
 
 
 @pytest.mark.slow
-def test_a_program_of_the_releases_loads_the_weights_and_then_the_tokenizer(tmp_path: Path) -> None:
+def test_a_program_loads_the_weights_and_then_the_tokenizer(tmp_path: Path) -> None:
     """In a new process: llama.cpp's tokenizer crashes if it binds to the `gguf_get_key` of MLX."""
     directory = copy_home("0.2.0", tmp_path) / "models" / "tiny-gguf"
     program = """
@@ -77,9 +77,9 @@ from pathlib import Path
 from meshinfer.engine.interface import find_engine
 directory = Path(sys.argv[1])
 find_engine().describe(directory, "tiny", "")
-from meshinfer.engine.headers import checked_weights
-from meshinfer.engine.loader import load_seat
-from meshinfer.serving.text import TextModel
+from meshinfer.engine.mlx.loading.headers import checked_weights
+from meshinfer.engine.mlx.loading.loader import load_seat
+from meshinfer.text.model import TextModel
 load_seat(directory, 0, 1, computes_float32=True)
 TextModel.load(directory)
 print(*checked_weights(directory).all)

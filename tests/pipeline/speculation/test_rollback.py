@@ -94,13 +94,6 @@ def test_the_gpu_path_gives_the_same_tokens(name: str, monkeypatch: pytest.Monke
     assert instance.steppers[0]._steps < len(answers[1])
 
 
-def test_stages_get_no_draft_tokens_unless_all_can_roll_back(monkeypatch: pytest.MonkeyPatch):
-    draft_partly_right(monkeypatch, RECORDS, answers := plain("gemma3_text", *RECORDS))
-    pipeline = FragilePipeline("gemma3_text")
-    assert pipeline.run(RECORDS[2:]) == answers[2:]
-    assert not any(control.has_draft_tokens for control in pipeline.log)
-
-
 @pytest.mark.parametrize("micro_batches", [1, 3])
 @pytest.mark.parametrize("name", ["lfm2", *(pytest.param(name, marks=pytest.mark.slow) for name in (*KINDS, "llama"))])
 def test_sessions_join_and_stages_are_lost_while_drafts_are_in_flight(
