@@ -126,10 +126,9 @@ def test_every_option_is_in_the_manual():
 
 def test_every_variable_is_in_the_manual():
     named = re.compile(r"MESHINFER_[A-Z]+(?:_[A-Z]+)*")
-    old = {"MESHINFER_BLAS"}  # the name of MESHINFER_KERNELS in the first release
     used = {name for path in SOURCES for name in named.findall(path.read_text(encoding="utf-8"))}
 
-    assert used - old <= {*named.findall((ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf-8"))}
+    assert used <= {*named.findall((ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf-8"))}
 
 
 def test_every_route_is_in_the_manual():

@@ -13,7 +13,7 @@ import pytest
 from meshinfer.system.agent_process import RunningAgent
 from tests.e2e.mesh import SETTLE_SECONDS
 from tests.releases.code import LAST_RELEASE, unpack_release
-from tests.releases.conftest import DATA
+from tests.releases.conftest import copy_home
 from tests.tools.real_agents.agent_group import HTTP, agent_group, get, wait_for
 from tests.tools.real_agents.machines import OneMachine
 
@@ -38,8 +38,8 @@ def accepts(agent: RunningAgent, key: str) -> bool:
     return HTTP.get(f"{agent.url}/v1/models", headers={"authorization": f"Bearer {key}"}).status_code == 200
 
 
-def test_an_update_in_turn_is_explained_and_loses_nothing() -> None:
-    with agent_group(UpdatedInTurn, DATA / "0.1.0" / "home" / "models", 0) as group:
+def test_an_update_in_turn_is_explained_and_loses_nothing(tmp_path: Path) -> None:
+    with agent_group(UpdatedInTurn, copy_home("0.1.0", tmp_path) / "models", 0) as group:
 
         def output(name: str, *arguments: str) -> str:
             command = [*group.machines.prefix(name), sys.executable, "-m", "meshinfer.cli", *arguments]

@@ -262,12 +262,13 @@ def test_experts_stay_on_the_disk_only_on_request_and_only_as_many_as_needed():
     only_for_llama = replace(EXPERTS, has_resident_experts=True)
     assert "after `meshinfer engine install` on macbook" in refusal(only_for_llama, without_extra(MAC))
     assert not best(EXPERTS, PC, disk_experts="now").on_disk
-    found = best(HUGE, MAC, PC, LAPTOP, disk_experts="now")
+    found = best(HUGE, MAC, PC, LAPTOP, disk_experts="now", engine="llama")
     assert len(found.memory) == 3
     assert 10 * GIB < sum(seat.disk_bytes for seat in found.memory) < 17 * GIB
-    assert re.search(r"of experts stay on the disk of pc: 0\.5\d* tokens/s, instead of 1\d", found.on_disk)
-    fast_disk = best(HUGE, replace(MAC, disk_bytes_per_second=3e9), PC, LAPTOP, disk_experts="now")
-    assert [seat.node_id for seat in fast_disk.memory if seat.disk_bytes] == ["macbook"]
+    assert re.search(r"of experts stay on the disk of \w+: 0\.5\d* tokens/s, instead of 1\d", found.on_disk)
+    for fast, other in ((MAC, PC), (PC, MAC)):
+        found = best(HUGE, replace(fast, disk_bytes_per_second=3e9), other, LAPTOP, disk_experts="now", engine="llama")
+        assert [seat.node_id for seat in found.memory if seat.disk_bytes] == [fast.node_id]
 
 
 def test_a_draft_model_takes_memory_of_the_gpu():
