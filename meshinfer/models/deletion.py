@@ -31,7 +31,7 @@ from meshinfer.system.file_names import is_absolute
 from meshinfer.system.files import remove_tree
 from meshinfer.wire.messages import ModelInfo
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
-from meshinfer.wire.model_records import OWN, ModelRecord
+from meshinfer.wire.model_records import OWN_KINDS, ModelRecord
 
 TEXT_DIRECTORY = "text"
 """The subdirectory of the home that holds the `TextCache`."""
@@ -81,7 +81,7 @@ def unneeded_base(store: ModelStore, adapter_id: ModelId, records: Collection[Mo
 
 def has_own_models(model_id: ModelId, records: Iterable[ModelRecord]) -> bool:
     """Whether any user-defined model (from the commands `create` or `cp`) uses the weights of `model_id`."""
-    return any(each.kind == OWN and each.model_id == model_id for each in records)
+    return any(each.kind in OWN_KINDS and each.model_id == model_id for each in records)
 
 
 def readable_manifest(store: ModelStore, model_id: ModelId) -> Manifest | None:

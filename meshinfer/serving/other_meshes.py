@@ -4,8 +4,8 @@ At the first start in another mesh, the state moves to `other-meshes/ID`, and th
 is restored once ID is found among the current mesh's ids, present or earlier: at start-up, or when a laptop that has
 rejoined with a new code receives the roster. Files and batches store their own mesh id (`serving.detached.disk`).
 
-Every laptop begins in a mesh of its own. So if a laptop has always been alone, the models that its user created move
-with it into the new mesh.
+Nothing private follows: the own models that this laptop has made become private, and the weights that it has only
+copied for other members are set aside too.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from functools import partial
 from pathlib import Path
 
 from meshinfer.caches import privacy
+from meshinfer.models.hidden_copies import hide_copies, reveal_copies
+from meshinfer.models.store import ModelStore
 from meshinfer.serving.placement import chosen_placements, last_placements, remembered_loads, waiting
-from meshinfer.serving.records.files import divide_records, last_mesh_id, store_mesh_id
+from meshinfer.serving.records.files import last_mesh_id, leave_records, store_mesh_id
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.system.files import move, read_file, remove, remove_tree, write_atomically
 from meshinfer.system.privacy import make_private_directory
-from meshinfer.transport.mesh_key import was_alone
 
 log = logging.getLogger(__name__)
 
@@ -43,15 +44,21 @@ def set_aside(this_node: ThisNode) -> None:
         return
     directory = home / _DIRECTORY / (last if last.isalnum() else "unknown")
     log.info("this laptop was last in mesh %s, whose state is set aside in %s", last, directory)
+    store = ModelStore(this_node.settings.models_path)
+    stored = {each.model_id for each in store.held()}
     if not this_node.own_card().main_node_id:
         this_node.block_store.hide(directory.name)
-    # The stored roster is still the last mesh's, because this agent's mesh has not run yet.
-    staying, following = divide_records(home, was_alone=was_alone(home, last))
+        hide_copies(store, directory.name)
+    pulled = {each.model_id for each in store.held()}
+    staying, card = leave_records(home, pulled), this_node.own_card()
+    this_node.announce(
+        models=tuple(each for each in card.models if each.model_id not in stored - pulled),
+        versions=tuple(each for each in card.versions if each.model_id in pulled),
+        parts=(),
+        rank_parts=(),
+    )
     with suppress(OSError):
         make_private_directory(directory)  # even an empty directory makes `follow_mesh_ids` reveal the prefix cache
-        # Keep a copy for the old mesh, because a later record with the same name may replace this one in the new mesh.
-        for path in following:
-            _copy(path, directory / path.relative_to(home))
     for path in filter(Path.exists, (*(home / name for name in _FILES), *staying)):
         try:
             _move(path, directory / path.relative_to(home))
@@ -66,9 +73,10 @@ def take_back(this_node: ThisNode) -> None:
     Tombstones are restored later, by `follow_mesh_ids`.
     """
     home = this_node.settings.home
+    with suppress(OSError):
+        store_mesh_id(home, this_node.mesh_ids()[0])
     for directory in _own_directories(this_node):
         with suppress(OSError):
-            store_mesh_id(home, this_node.mesh_ids()[0])
             for path in [each for each in directory.rglob("*") if each.is_file() and each.name not in _TOMBSTONES]:
                 if not (target := home / path.relative_to(directory)).exists():
                     # The cache rules are copied, not moved. The set-aside file later shows which cache clears happened
@@ -89,6 +97,8 @@ async def follow_mesh_ids(this_node: ThisNode, restorers: Sequence[_Restore]) ->
             for directory in await this_node.in_thread(partial(_own_directories, this_node)):
                 for restore in restorers:
                     await restore(directory)
+                store = ModelStore(this_node.settings.models_path)
+                await this_node.in_thread(partial(reveal_copies, store, directory.name))
                 await this_node.in_thread(partial(remove_tree, directory, ignore_errors=True))
         await watch.changed()
 

@@ -29,6 +29,7 @@ from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.placement.slow_placements import SlowPlacements
 from meshinfer.serving.prefill.stages import PrefillCalls
 from meshinfer.serving.records.registry import ReplicatedRegistry
+from meshinfer.serving.records.saved_chats import make_saved_chats_private
 from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.sessions.service import DRAIN_SECONDS, Sessions
@@ -78,6 +79,7 @@ class Serving(NamedTuple):
         def removed_keys() -> frozenset[str]:
             return _removed_keys(registry)
 
+        make_saved_chats_private(this_node.settings.home)
         set_aside(this_node)
         # `DurableRequests` reads the id of the home's previous mesh, so create it before `take_back` stores the current
         # id.

@@ -254,14 +254,6 @@ def remembered_code(home: Path) -> JoinCode | None:
     return JoinCode(tuple(roster.code.split("-"))) if roster else code
 
 
-def was_alone(home: Path, mesh_id: str) -> bool:
-    """Whether the stored roster is this mesh's, and shows that it has never had a second laptop. Blocks."""
-    with suppress(BadInput):
-        if (roster := _stored_roster(home)) and not roster.removed:
-            return len({each.machine_id for each in roster.members}) <= 1 and key_of(roster.code).mesh_id == mesh_id
-    return False
-
-
 def store_roster(home: Path, roster: Roster) -> None:
     """Store `roster`, then update an outdated join code file. Blocks.
 

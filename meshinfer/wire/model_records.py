@@ -3,6 +3,7 @@
     kind       key          meaning
     ─────────  ───────────  ───────────────────────────────────────────────────────────────────────
     own        a name       made by `create` or `cp`: `settings` for the weights `model_id`, whose source is `label`
+    private    a name       like `own`, but only for the owner of this laptop, and never replicated; made by `/save`
     pulled     a name       `model_id` was pulled under this name
     unlisted   a model id   it was deleted, but user-created (`own`) models still need its weights
     deletion   a model id   automatic copies from before `at_ms` are to be deleted
@@ -30,7 +31,8 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 
 RECORDS = "model-records"
-OWN, PULLED, UNLISTED, DELETION = "own", "pulled", "unlisted", "deletion"
+OWN, PRIVATE, PULLED, UNLISTED, DELETION = "own", "private", "pulled", "unlisted", "deletion"
+OWN_KINDS = (OWN, PRIVATE)
 LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
 KEEP_ALIVE = "keep-alive"
 LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY, KEEP_ALIVE)
@@ -102,7 +104,7 @@ class ModelSettings:
 
 @dataclass(frozen=True, slots=True)
 class ModelRecord:
-    """One mesh-wide record, such as a model's name or deletion. Unknown kinds are stored and forwarded too."""
+    """One mesh-wide record, such as a model's name or deletion."""
 
     kind: Annotated[str, sized(1, 32)]
     key: Annotated[str, sized(1, 256)]
@@ -115,7 +117,7 @@ class ModelRecord:
     @property
     def identity(self) -> tuple[str, str]:
         """The key under which records replace each other. Model names are case-insensitive, as in Ollama."""
-        return self.kind, self.key.casefold() if self.kind in {OWN, PULLED, NAMESAKE} else self.key
+        return self.kind, self.key.casefold() if self.kind in {*OWN_KINDS, PULLED, NAMESAKE} else self.key
 
     @property
     def digest(self) -> str:

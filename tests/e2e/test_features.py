@@ -536,14 +536,16 @@ def test_own_models_share_weights_and_are_known_on_both_nodes(mesh: LocalMesh, t
             alpha.show("clerk")
 
 
-def test_a_chat_is_saved_as_a_model_for_both_nodes(mesh: LocalMesh, tmp_path: Path) -> None:
+def test_a_chat_is_saved_as_a_private_model_until_it_is_shared(mesh: LocalMesh, tmp_path: Path) -> None:
     model, said = add(mesh, language_model(tmp_path / "talking")), [question(4), {"role": "assistant", "content": "5"}]
-    talk = Conversation(Dials(mesh.url("alpha"), "", model, 2, None, None), said, tmp_path)
+    talk = Conversation(Dials(mesh.url("beta"), "", model, 2, None, None), said, tmp_path)
     for line in ("/set system Be brief.", "/set parameter repeat_penalty 1.5", "/set think low", "/save me/brief"):
         talk.handle(line)
     shown = post(mesh, "/api/show", model="me/brief")
     assert (shown["system"], shown["messages"]) == ("Be brief.", said)
-    parameters = get(mesh.url("beta"), "/v1/models/me/brief")["meshinfer"]["parameters"]
+    assert "me/brief" not in str(get(mesh.url("alpha"), "/api/tags"))
+    post(mesh, "/api/create", model="me/brief", private=False, stream=False, **{"from": "me/brief"})
+    parameters = get(mesh.url("alpha"), "/v1/models/me/brief")["meshinfer"]["parameters"]
     assert parameters == {"num_predict": 2, "repeat_penalty": 1.5, "think": "low"}
 
     for line in ("/model me/brief", "/save me/brief", "/save me/brief"):

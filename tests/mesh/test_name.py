@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 import ifaddr
 import pytest
@@ -12,7 +11,6 @@ from hypothesis import strategies as st
 
 from meshinfer.mesh.name_keeper import rivals_warning
 from meshinfer.mesh.name_query import addresses_in
-from meshinfer.serving.records.files import records_in_mesh, write_records
 from meshinfer.transport.addresses import client_hosts, lan_neighbour_hosts
 from meshinfer.wire.mesh_name import NO_NAME, MeshName
 from meshinfer.wire.model_records import ModelSettings
@@ -28,13 +26,6 @@ def test_a_malformed_record_is_no_name() -> None:
     )
     for record in (NO_NAME, replace(TEAM.record, label="a/b"), replace(TEAM.record, settings=ModelSettings()), *ports):
         assert MeshName.of(record) is None
-
-
-def test_a_laptop_does_not_take_the_name_into_another_mesh(tmp_path: Path) -> None:
-    records_in_mesh(tmp_path, ["first"])
-    write_records(tmp_path, [TEAM.record])
-    assert records_in_mesh(tmp_path, ["after a key change", "first"]) == [TEAM.record]
-    assert records_in_mesh(tmp_path, ["another"]) == []
 
 
 @pytest.mark.posix("Unix's names of adapters")

@@ -12,7 +12,9 @@ from typer.testing import CliRunner
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
+from meshinfer.models.hidden_copies import hide_copies, reveal_copies
 from meshinfer.models.hub_copies import LEDGER
+from meshinfer.models.manifest import FOR_SEAT
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import follow
 from meshinfer.models.sources.followed import source_now
@@ -136,6 +138,20 @@ def test_only_automatic_copies_are_deleted_for_another_node(user: Path, store: M
         store.remove_automatic(model_id, lambda _: True)
     assert [each.model_id for each in store.held()] == ["ollama/pulled-1b"]
     assert list(store.unfinished()) == [REPOSITORY]
+
+
+def test_automatic_copies_are_hidden_from_another_mesh_and_return(user: Path, store: ModelStore) -> None:
+    for name in ("copied", "pulled"):
+        in_ollama(user, f"{name}/1b")
+        get(store, f"{name}:1b")
+    manifest = store.path(ModelId("ollama/copied-1b")) / "meshinfer.json"
+    manifest.write_text(manifest.read_text().replace('"reason": ""', f'"reason": "{FOR_SEAT}"'))
+    hide_copies(store, "first")
+    assert [each.model_id for each in store.held()] == ["ollama/pulled-1b"]
+    reveal_copies(store, "second")
+    assert len(store.held()) == 1
+    reveal_copies(store, "first")
+    assert [each.model_id for each in store.held()] == ["ollama/copied-1b", "ollama/pulled-1b"]
 
 
 def test_a_later_pull_beats_the_tombstone_despite_a_wrong_clock(user: Path, store: ModelStore) -> None:

@@ -20,7 +20,7 @@ WITHOUT_ACTION = {
     "POST /documents": "it stores nothing, and its parser is a process",
     **dict.fromkeys(("POST /api/pull", "POST /models/pull", "POST /models/fetch"), _FILES),
     "DELETE /pulls/{model:path}": _FILES,
-    **dict.fromkeys(("POST /api/create", "POST /api/copy", "PUT /name", "DELETE /name"), _NAMES),
+    **dict.fromkeys(("PUT /name", "DELETE /name"), _NAMES),
     **dict.fromkeys(("POST /v1/decisions", "POST /v1/systemone"), "the exact engine has no log-probabilities"),
     **dict.fromkeys(
         ("POST /v1/rerank", "POST /v2/rerank", "POST /api/embeddings"), "it runs the job of /v1/embeddings"

@@ -48,6 +48,7 @@ from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.models.forms import pinned_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, card_to_json
+from meshinfer.wire.model_records import PRIVATE
 
 LOOK_SECONDS = 0.5
 """Interval for polling the mesh state while a client is connected.
@@ -200,6 +201,7 @@ def _own_models(names: ModelNames) -> dict[str, Any]:
     return {
         each.key: {
             "model_id": each.model_id,
+            "is_private": each.kind == PRIVATE,
             "hides_weights": names.is_unlisted(each.model_id),
             "deletes_weights": names.after_removal(MeantModel(ModelId(each.model_id), each))[1],
         }

@@ -11,6 +11,7 @@ import trio
 from meshinfer.api.backend import Backend, nameable_models
 from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames, plain_name
 from meshinfer.api.parameters.request_fields import model_id_of
+from meshinfer.api.security.access import IS_OWNER_CALLING
 from meshinfer.api.security.client_keys import needs_owner
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import ModelId
@@ -19,6 +20,7 @@ from meshinfer.base.ticks import own_dormancy
 from meshinfer.models.ollama_names import is_of_ollama
 from meshinfer.models.sources.other_stores import FoundModel, find_model, installed_models, judged
 from meshinfer.models.versions import displaced_versions, namesake_records
+from meshinfer.wire.model_records import PRIVATE
 
 _searching = trio.CapacityLimiter(1)
 """One search of other programs' stores at a time. Concurrent searches would starve the event loop."""
@@ -35,9 +37,13 @@ Each header is read once. Models whose headers are not read in time are listed u
 
 
 def names_in(backend: Backend, more: Iterable[ModelId] = ()) -> ModelNames:
-    """Return a name resolver for the mesh's models and the additional model ids in `more`."""
+    """Return a name resolver for the mesh's models and the additional model ids in `more`.
+
+    It knows this laptop's private models only while its owner is calling.
+    """
+    records = (each for each in backend.registry.records if each.kind != PRIVATE or IS_OWNER_CALLING.get())
     namesakes = namesake_records(backend.topology().nodes, backend.node_id, backend.registry.found_namesakes)
-    return ModelNames([*nameable_models(backend), *more], [*backend.registry.records, *namesakes])
+    return ModelNames([*nameable_models(backend), *more], [*records, *namesakes])
 
 
 async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ()) -> MeantModel | None:

@@ -2,7 +2,7 @@
 
 A name resolves by the first rule that matches. Case and a final `:latest` are ignored.
 
-1. an own (user-defined) model, made by `create` or `cp`;
+1. an own (user-defined) model, made by `create`, `cp` or `/save`; a private one hides a shared one;
 2. a model of the mesh with this id, address or alias;
 3. a model of the mesh that was pulled under this name;
 4. a model with exactly this name in another program's store;
@@ -36,6 +36,8 @@ from meshinfer.wire.model_records import (
     LOAD_KINDS,
     NAMESAKE,
     OWN,
+    OWN_KINDS,
+    PRIVATE,
     PULLED,
     UNLISTED,
     ModelRecord,
@@ -72,6 +74,10 @@ class MeantModel:
         return self.own.key if self.own else self.distinct_id or self.model_id
 
     @property
+    def is_private(self) -> bool:
+        return self.own is not None and self.own.kind == PRIVATE
+
+    @property
     def settings(self) -> ModelSettings:
         return self.own.settings if self.own else ModelSettings()
 
@@ -91,6 +97,7 @@ class ModelNames:
             (each for each in records if each.kind not in {CLIENT_KEY, *LOAD_KINDS}), key=lambda each: each.identity
         )
         self._by_identity = {each.identity: each for each in self.records}
+        self._by_identity |= {replace(each, kind=OWN).identity: each for each in self._all(PRIVATE, "")}
 
     def exact(self, name: str) -> MeantModel | None:
         """Resolve a user-defined name, id, address, alias or pulled name, without searching other programs' stores."""
@@ -140,7 +147,7 @@ class ModelNames:
 
     def own_models(self, model_id: str = "") -> list[ModelRecord]:
         """Return the user-defined models that use these weights, or all of them if `model_id` is empty."""
-        return self._all(OWN, model_id)
+        return [each for kind in OWN_KINDS for each in self._all(kind, model_id)]
 
     def is_unlisted(self, model_id: str) -> bool:
         """Whether the model was deleted, and its weights remain only because user-defined models need them."""
@@ -166,7 +173,11 @@ class ModelNames:
         names = [name for name in pulled if (resolved := self.exact(name)) and resolved.model_id == model_id]
         names = names or [self.name_of_id(model_id) if known_as == model_id else known_as]
         shown = {name: self._with_id(model_id) for name in names if not self._live(OWN, name)}
-        own = {each.key: MeantModel(model_id, each) for each in self.own_models(model_id)}
+        own = {
+            each.key: MeantModel(model_id, each)
+            for each in self.own_models(model_id)
+            if self._live(OWN, each.key) is each
+        }
         return own if self.is_unlisted(model_id) else shown | own
 
     def after_pull(self, name: str, model_id: ModelId) -> list[ModelRecord]:
@@ -201,7 +212,7 @@ class ModelNames:
         model_id, own = resolved.model_id, resolved.own
         if resolved.pulled_as:
             return [ModelRecord(PULLED, resolved.pulled_as)], False
-        records = [ModelRecord(OWN, own.key)] if own else []
+        records = [ModelRecord(own.kind, own.key)] if own else []
         if own and not self._live(UNLISTED, model_id):
             names = [each.key for each in self._all(PULLED, model_id)] or [model_id]
             if any(name.casefold() != own.key.casefold() for name in names):
@@ -229,7 +240,7 @@ class ModelNames:
         return None
 
     def _described(self, plain: str) -> str | None:
-        is_taken = any(ModelRecord(kind, plain).identity in self._by_identity for kind in (OWN, PULLED))
+        is_taken = any(ModelRecord(kind, plain).identity in self._by_identity for kind in (*OWN_KINDS, PULLED))
         if (of_ollama := ollama_id(plain)) in self.held:
             return of_ollama
         try:

@@ -37,7 +37,7 @@ from meshinfer.models.modelfile import UNUSED_PARAMETERS, WEIGHTS_ONLY, Modelfil
 from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.versions import lineage_in
 from meshinfer.serving.model_files.pulls import Pull
-from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import OWN, PRIVATE, ModelRecord, ModelSettings
 
 _MAX_BODY_BYTES = 2 * 1024 * 1024
 _USE_COMMAND = "run `meshinfer create NAME -f Modelfile` on the laptop that has the files"
@@ -77,11 +77,15 @@ class _CreateBody(Tolerant):
     modelfile: str = ""
     """The text of a Modelfile. The other fields replace its values."""
     stream: bool = True
+    private: bool | None = None
+    """Keep the model on this laptop, for its owner alone. By default it is so if its base or its name is private."""
 
 
 class _CopyBody(Tolerant):
     source: ModelName
     destination: ModelName
+    private: bool | None = None
+    """As in /api/create. False shares a private model, also under its own name."""
 
 
 class OwnModelsApi(Endpoints):
@@ -105,7 +109,7 @@ class OwnModelsApi(Endpoints):
             is_reset = name.casefold() == base.name.casefold() == base.model_id.casefold()
             inherited = ModelSettings() if is_reset else base.settings
             settings = await self._with_checked_recipe(wanted, inherited, base.model_id)
-            await self._define(name, base.model_id, settings.over(inherited))
+            await self._define(name, base, settings.over(inherited), body.private)
 
         return ProgressLines(
             job,
@@ -125,8 +129,8 @@ class OwnModelsApi(Endpoints):
         names = names_in(self._backend)
         if source.model_id not in names.held:
             raise not_in_mesh(source.model_id, names.held)
-        if name.casefold() != source.name.casefold():
-            await self._define(name, source.model_id, source.settings)
+        if name.casefold() != source.name.casefold() or body.private not in (None, source.is_private):
+            await self._define(name, source, source.settings, body.private)
         return Response()
 
     async def _pulled(self, name: str, pulls: list[Pull]) -> MeantModel:
@@ -163,14 +167,22 @@ class OwnModelsApi(Endpoints):
             raise BadParameter("template", what, do=error.do) from None
         return wanted.settings
 
-    async def _define(self, name: str, model_id: ModelId, settings: ModelSettings) -> None:
-        names = names_in(self._backend)
+    async def _define(self, name: str, base: MeantModel, settings: ModelSettings, is_private: bool | None) -> None:
+        names, registry, model_id = names_in(self._backend), self._backend.registry, base.model_id
         if other := next(
             (each for each in names.held if each.casefold() == name.casefold() and each != model_id), None
         ):
             raise Refused(f"{other} is the id of other weights", do=f"choose another name, or delete {other} first")
         before, lineage = names.exact(name), lineage_in(self._backend.topology().nodes, model_id)
-        await self._backend.registry.put([ModelRecord(OWN, name, model_id, settings=settings, label=lineage)])
+        was_private = before is not None and before.is_private
+        is_private = base.is_private or was_private if is_private is None else is_private
+        record = ModelRecord(PRIVATE if is_private else OWN, name, model_id, settings=settings, label=lineage)
+        records = [ModelRecord(PRIVATE, name)] if was_private and not is_private else []
+        theirs = None if is_private else await registry.made_elsewhere(name)
+        if theirs and (theirs.model_id, theirs.settings) != (model_id, settings):
+            do = f"change it there, choose another name, or first run `meshinfer rm {name}`"
+            raise Refused(f"the model {name} was made on another laptop", do=do)
+        await registry.put(records if theirs else [record, *records])
         if before and names.is_unlisted(before.model_id) and not names_in(self._backend).own_models(before.model_id):
             # Best effort: if the old weights are in use, they are kept and reappear in model lists.
             with suppress(MeshinferError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextvars import ContextVar
 from enum import IntEnum
 
 from starlette.routing import Route
@@ -25,6 +26,9 @@ class ApiRole(IntEnum):
     GUEST = 1
     OWNER = 2
 
+
+IS_OWNER_CALLING = ContextVar("is_owner_calling", default=False)
+"""Whether the present task serves this laptop's owner. Only then do private models exist (`naming.model_lookup`)."""
 
 ACCESS: Mapping[str, ApiRole] = {
     "GET /": ApiRole.STRANGER,
@@ -143,7 +147,11 @@ def restricted(app: ASGIApp, required: ApiRole) -> ASGIApp:
             raise (
                 needs_owner(f"use {scope['method']} {scope['path'][:128]}") if role is ApiRole.GUEST else missing_key()
             )
-        await app(scope, receive, send)
+        token = IS_OWNER_CALLING.set(role is ApiRole.OWNER and not scope["state"].get("is_of_other_laptop"))
+        try:
+            await app(scope, receive, send)
+        finally:
+            IS_OWNER_CALLING.reset(token)
 
     return checked
 

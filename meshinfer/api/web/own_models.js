@@ -33,11 +33,11 @@ function Own({ name, weights, onDeleted }) {
     run(async () => {
       const [{ system, messages, license }, listed] = await Promise.all([call("POST", "api/show", { model: name }), call("GET", `v1/models/${path}`)]);
       const { parameters, template, renderer, weights_only: isWeightsOnly } = listed.meshinfer;
-      setEdited({ model, from: weights, system, messages, license, parameters, template, renderer, isWeightsOnly });
+      setEdited({ model, from: weights, system, messages, license, parameters, template, renderer, isWeightsOnly, private: own[name].is_private });
     });
-  const remove = () => confirm(`Delete ${name}${own[name].deletes_weights ? " and its weights" : ""} on all nodes?`) && run(() => call("DELETE", `models/${path}`).then(onDeleted));
+  const remove = () => confirm(`Delete ${name}${own[name].deletes_weights ? " and its weights" : ""}${own[name].is_private ? "" : " on all nodes"}?`) && run(() => call("DELETE", `models/${path}`).then(onDeleted));
   return html`<li class="card own-model">
-    <h3>${name}</h3>
+    <h3>${name} ${own[name].is_private && html`<span class="tag">private</span>`}</h3>
     <p class="hint">${models[weights] ? `Uses the weights of ${shortModel(weights)}` : `No node has its weights, ${weights}`}</p>
     <div class="row actions">
       ${models[weights] && can(weights, "completion") && html`<a class="button" href=${chatWith(name)}><${Icon} name="chat" />Chat</a>`}

@@ -47,7 +47,8 @@ def list_usable(
         return
     table = Table("NAME", "ID", "SIZE", "WHERE", right=("SIZE",), lifts_names=True)
     for row in rows:
-        where = printable(", ".join(name + " (part)" * (name in row.get("in_part", ())) for name in row["where"]))
+        where = printable(", ".join(each + " (part)" * (each in row.get("in_part", ())) for each in row["where"]))
+        where = "this laptop (private)" if "is_private" in row else where
         table.add_row(printable(row["name"]), row["digest"][:12] or "-", format_bytes(row["size_bytes"]), where)
     out.print(table, crop=False)
     err.print(with_home("`meshinfer models list` also shows models to download.", home), style="dim", soft_wrap=True)
@@ -74,7 +75,7 @@ def _usable(home: Path | None, api: str | None, api_key: str) -> list[dict[str, 
     for own in names.own_models():
         rows.setdefault(own.model_id, row(own.model_id, "", 0, [f"no laptop has {own.model_id}"]))
     listed = [
-        each | {"id": resolved.name, "name": name}
+        each | {"id": resolved.name, "name": name} | ({"is_private": True} if resolved.is_private else {})
         for model_id, each in rows.items()
         for name, resolved in names.listed(ModelId(model_id)).items()
         if resolved.own or each["digest"]

@@ -74,16 +74,29 @@ def join(
 
 
 def _say_what_stays(place: Path, home: Path | None) -> None:
+    from meshinfer.base.units import format_bytes
+    from meshinfer.cli.agents.agent_lookup import store_of
+    from meshinfer.models.hidden_copies import HIDDEN_DIRECTORY, copies_for_mesh
     from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
-    from meshinfer.serving.records.files import last_mesh_id, read_records
-    from meshinfer.transport.mesh_key import was_alone
+    from meshinfer.serving.records.files import last_mesh_id, read_records, was_received
+    from meshinfer.system.files import sizes_below
     from meshinfer.wire.model_records import OWN
 
-    names = sorted(each.key for each in read_records(place) if each.kind == OWN and each.model_id)
-    if names and (last := last_mesh_id(place)) and not was_alone(place, last):
+    shared = [each for each in read_records(place) if each.kind == OWN and each.model_id and last_mesh_id(place)]
+    if names := printable(", ".join(sorted(each.key for each in shared if not was_received(place, each)))):
         text = (
-            f"If this is another mesh, it gets none of the last mesh's own models ({printable(', '.join(names))}). "
-            f"They are kept in {place / 'other-meshes' / last} until the laptop returns."
+            f"If this is another mesh, your own models become private to this laptop ({names}). "
+            "`meshinfer cp --share NAME NAME` shares one with the mesh."
+        )
+        err.print(Text(with_home(text, home)), style="yellow", soft_wrap=True)
+    if names := printable(", ".join(sorted(each.key for each in shared if was_received(place, each)))):
+        text = f"If this is another mesh, other laptops' own models are hidden until this one returns ({names})."
+        err.print(Text(text), style="yellow", soft_wrap=True)
+    if (copies := copies_for_mesh(store := store_of(home))) and last_mesh_id(place):
+        text = (
+            f"If this is another mesh, it gets none of the weights that this laptop has copied for the last one "
+            f"({format_bytes(sum(size for each in copies for size in sizes_below(each)))}). They wait in "
+            f"{store.root / HIDDEN_DIRECTORY}; delete that folder if the laptop will not return."
         )
         err.print(Text(text), style="yellow", soft_wrap=True)
     if CopyDatabase(place / DIRECTORY).path.exists():

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 _MAX_FILE_BYTES = 1024 * 1024
 
 _NewName = Annotated[str, typer.Argument(metavar="NAME", help="The new name, such as `clerk` or `clerk:v2`.")]
+_Share = Annotated[bool, typer.Option("--share", help="Show a private model to all laptops and clients.")]
 
 
 def create(
@@ -35,13 +36,14 @@ def create(
     file: Annotated[
         str, typer.Option("--file", "-f", metavar="FILE", help="The Modelfile; `-` reads standard input.")
     ] = "Modelfile",
+    share: _Share = False,
     home: HomeOption = None,
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
 ) -> None:
     """Create a model from a Modelfile: a system prompt, a template and parameters on existing weights.
 
-    The new model is available on every laptop.
+    The new model is available on every laptop, unless its name or its base is private.
     """
     from meshinfer.api.naming.model_names import own_name
     from meshinfer.api.ollama.options import clamping_notes
@@ -76,16 +78,23 @@ def create(
         "template": template,
         "renderer": renderer,
         "license": settings.license,
+        "private": False if share else None,
     }
     post_and_wait(url, api_key, "/api/create", body | {"parameters": settings.options, "stream": False})
     # Hide the imported weights from model lists. Their files stay until the last model that uses them is deleted.
     if is_new:
         delete(url, api_key, f"/models/{base}")
     err.print(printable(f"Created {name} from {path or base}."), markup=False, soft_wrap=True)
+    _say_if_private(url, api_key, name)
 
 
 def copy(
-    model: ModelArgument, name: _NewName, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = ""
+    model: ModelArgument,
+    name: _NewName,
+    share: _Share = False,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
 ) -> None:
     """Give a model another name, such as one that a program insists on. This takes no space."""
     from meshinfer.api.naming.model_names import own_name
@@ -94,8 +103,17 @@ def copy(
     name, url = own_name(name), provide_agent(api, home, api_key)
     source = meant_model(url, api_key, model).name
     # The response has no JSON body, so `post` cannot be used.
-    with open_stream(url, api_key, "POST", "/api/copy", {"source": source, "destination": name}):
-        err.print(f"Copied {source} to {name}.", soft_wrap=True)
+    body = {"source": source, "destination": name, **({"private": False} if share else {})}
+    with open_stream(url, api_key, "POST", "/api/copy", body):
+        err.print(
+            f"All laptops and clients can use {name}." if share else f"Copied {source} to {name}.", soft_wrap=True
+        )
+    _say_if_private(url, api_key, name)
+
+
+def _say_if_private(url: str, api_key: str, name: str) -> None:
+    if (meant := mesh_names(url, api_key).exact(name)) and meant.is_private:
+        err.print(f"It is private to this laptop. `meshinfer cp --share {name} {name}` shares it.", soft_wrap=True)
 
 
 def _read(file: str) -> tuple[Modelfile, Path]:

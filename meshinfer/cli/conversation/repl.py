@@ -47,7 +47,7 @@ HELP = (
     ("/show template, modelfile", "Show the model's chat template or its Modelfile"),
     ("/list", "List the mesh's models and the saved conversations"),
     ("/model MODEL", "Continue this conversation with another model"),
-    ("/save NAME", "Save the conversation and its settings as a model"),
+    ("/save NAME", "Save the conversation and its settings, for you alone"),
     ("/load NAME", "Continue a saved conversation, or start over with a model"),
     ("/clear", "Start over; /new does the same"),
     ("/bye", "End; Ctrl-D does the same"),
@@ -357,7 +357,7 @@ class Conversation:
         _say(f"Talking to {self.dials.model}.")
 
     def _save(self, name: str) -> None:
-        """Save the conversation both as a model, as Ollama does, and as a file.
+        """Save the conversation both as a private model, which `run` takes as in Ollama, and as a file.
 
         Only the file can hold images and a conversation of any length. If `name` is valid only as a model name or only
         as a file name, the other form is skipped.
@@ -384,15 +384,14 @@ class Conversation:
         options = {"think" if key in _THINK_OPTIONS else key: value for key, value in dials.options.items()}
         has_format = options.pop("response_format", None)
         limits = given(num_predict=dials.max_tokens, num_ctx=self._context_tokens)
-        body = {
+        body: dict[str, Any] = {
             "system": "\n\n".join(each["content"] for each in texts if each["role"] == "system"),
             "messages": [*inherited, *(each for each in texts if each["role"] != "system")],
             "parameters": given(temperature=dials.temperature, seed=dials.seed) | limits | options,
         }
-        post_and_wait(
-            dials.url, dials.api_key, "/api/create", body | {"model": name, "from": dials.model, "stream": False}
-        )
-        _say(f"Created the model {name} on every laptop{', with this conversation' if body['messages'] else ''}.")
+        body |= {"model": name, "from": dials.model, "private": True, "stream": False}
+        post_and_wait(dials.url, dials.api_key, "/api/create", body)
+        _say(f"Created the private model {name}{', with this conversation' if body['messages'] else ''}.")
         if has_format or any(not isinstance(each["content"], str) for each in self.messages):
             warn("A model holds neither images nor an output format.")
         # If the save overwrote the model in use, that model includes these messages. Drop them here, so that they are

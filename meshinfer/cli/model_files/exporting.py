@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from meshinfer.base.errors import MeshinferError, NoRoom, Refused
+from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agents.agent_lookup import home_names, mesh_names, store_of
@@ -24,7 +24,7 @@ from meshinfer.serving.records.files import read_records, stamped, write_records
 from meshinfer.system.files import error_number, sizes_below
 from meshinfer.system.hardware.power import blocking_sleep_assertion
 from meshinfer.transport.home_lock import api_of
-from meshinfer.wire.model_records import OWN, PULLED, ModelRecord
+from meshinfer.wire.model_records import OWN, PRIVATE, PULLED, ModelRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +47,11 @@ class ModelToExport:
         names, manifest = home_names(home, api_key, held), store.manifest(model_id)
         assert manifest is not None
         own = [meant.own.identity for name in typed if (meant := names.exact(name)) and meant.own]
+        if private := [name for kind, name in own if kind == PRIVATE]:
+            do = (
+                f"first share it with `meshinfer cp --share {private[0]} {private[0]}`, or name its weights, {model_id}"
+            )
+            raise BadInput(f"{private[0]} is private to this laptop", do=do)
         # Read the name definitions from the home's files, because the agent's list of names lacks their settings.
         records = [each for each in read_records(home) if each.model_id == model_id]
         chosen = [each for each in records if each.kind == OWN and each.identity in own]

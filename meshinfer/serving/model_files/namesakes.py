@@ -29,7 +29,7 @@ from meshinfer.serving.model_files.deletions import ModelDeletions
 from meshinfer.serving.service import Serving
 from meshinfer.topology.card import ModelVersion
 from meshinfer.wire.messages import ModelInfo
-from meshinfer.wire.model_records import OWN
+from meshinfer.wire.model_records import OWN_KINDS
 
 log = logging.getLogger(__name__)
 
@@ -97,7 +97,7 @@ class Namesakes:
             await self._deletions.free(old)
             raise
         log.warning("another laptop has a different %s, so other laptops know this one as %s", old, new)
-        own = (each for each in self._registry.records if (each.kind, each.model_id) == (OWN, old))
+        own = (each for each in self._registry.records if each.kind in OWN_KINDS and each.model_id == old)
         await self._registry.put([replace(each, model_id=new) for each in own if each.label == version.lineage])
 
     async def _compare(self, max_age_seconds: float = 0.0) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -16,26 +16,30 @@ from pathlib import Path
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.disk import paths_like
 from meshinfer.system.files import read_state, remove, write_atomically
-from meshinfer.wire.model_records import CLIENT_KEY, DELETION, LOAD_KINDS, MESH_NAME, OWN, UNLISTED, ModelRecord
+from meshinfer.wire.model_records import (
+    OWN,
+    PRIVATE,
+    PULLED,
+    ModelRecord,
+)
 
 log = logging.getLogger(__name__)
 
 DIRECTORY = "model-names"
 _KEYS_MESH_FILE = "client-keys-mesh"
-"""The file in the home that holds the id of the mesh to which the stored client keys and name belong."""
-_MESH_KINDS = frozenset((CLIENT_KEY, MESH_NAME, DELETION, *LOAD_KINDS))
+"""The file in the home that holds the id of the mesh to which the stored records belong."""
 _RECEIVED_SUFFIX = ".received"
-"""Suffix of an empty file that marks a user-created model as shared with other laptops.
-
-Such a model, with its prompts, stays with the mesh when this laptop joins another.
-"""
+"""Suffix of an empty file that marks a user-created model as made by another laptop."""
+_PRIVATE_PREFIX = "private-"
+"""Releases up to 0.9.0 replicate every file whose name begins with a digit of its digest, also after a downgrade."""
 
 
 def read_records(home: Path) -> list[ModelRecord]:
     """Read a home's records with blocking I/O. A damaged record is skipped, and other nodes restore it."""
     return [
         record
-        for path in paths_like(home / DIRECTORY, "[0-9a-f]*.json")
+        for pattern in ("[0-9a-f]*.json", f"{_PRIVATE_PREFIX}*.json")
+        for path in paths_like(home / DIRECTORY, pattern)
         if (record := read_state(path, ModelRecord, on_damage=partial(log.warning, "%s cannot be read: %s", path)))
     ]
 
@@ -54,47 +58,27 @@ def write_records(home: Path, records: Iterable[ModelRecord], *, is_received: bo
             remove(path.with_suffix(_RECEIVED_SUFFIX))
 
 
-def records_in_mesh(home: Path, mesh_ids: Sequence[str]) -> list[ModelRecord]:
-    """Read a home's records, deleting those that belong to a mesh if the node has moved to another.
+def was_received(home: Path, record: ModelRecord) -> bool:
+    """Whether another laptop has made this version of a user-created model. Blocks."""
+    return _path_of(home, record).with_suffix(_RECEIVED_SUFFIX).exists()
 
-    `mesh_ids` holds this mesh's current id, followed by its earlier ids.
+
+def leave_records(home: Path, kept_models: Container[str]) -> list[Path]:
+    """Prepare a move to another mesh, and return the files that stay with the old one. Blocks.
+
+    Only private models follow, and the names of `kept_models`. The models that this laptop has shared follow as private
+    copies, because their user has not chosen to show them to the new mesh.
     """
-    records, stored_id = read_records(home), last_mesh_id(home)
-    foreign = [each for each in records if stored_id not in {"", *mesh_ids} and _is_of_mesh(home, each)]
-    try:
-        for record in foreign:
-            _path_of(home, record).unlink(missing_ok=True)
-        store_mesh_id(home, mesh_ids[0])
-    except OSError as error:
-        log.debug("%s cannot be written: %s", home / _KEYS_MESH_FILE, error)
-    return [each for each in records if each not in foreign]
-
-
-def divide_records(home: Path, *, was_alone: bool) -> tuple[list[Path], list[Path]]:
-    """Split the record files into those that stay with the old mesh and those that move to the new one. Blocks.
-
-    User-created models move only if the laptop `was_alone`. Otherwise they are marked as shared. Without that mark, a
-    laptop that returns to its old mesh would seem alone until it met a member, and could take them to another mesh.
-    """
-    staying, following = list[Path](), list[Path]()
-    for record in read_records(home):
-        path = _path_of(home, record)
-        if _is_of_mesh(home, record) or (record.kind in {OWN, UNLISTED} and not was_alone):
-            staying.append(path)
-            if record.kind == OWN:
-                staying.append(mark := path.with_suffix(_RECEIVED_SUFFIX))
-                with suppress(OSError):
-                    write_atomically(mark, b"")
-        elif record.kind == OWN:
-            following.append(path)
-    return staying, following
-
-
-def _is_of_mesh(home: Path, record: ModelRecord) -> bool:
-    if record.kind != OWN:
-        return record.kind in _MESH_KINDS
-    is_tombstone = not record.model_id  # in another mesh, a tombstone would delete that mesh's model of the same name
-    return is_tombstone or _path_of(home, record).with_suffix(_RECEIVED_SUFFIX).exists()
+    records, staying = read_records(home), list[Path]()
+    private = {each.identity for each in records if each.kind == PRIVATE and each.model_id}
+    for record in records:
+        if record.kind != PRIVATE and not (record.kind == PULLED and record.model_id in kept_models):
+            staying += (path := _path_of(home, record)), path.with_suffix(_RECEIVED_SUFFIX)
+        copy = replace(record, kind=PRIVATE)
+        if record.kind == OWN and record.model_id and not was_received(home, record) and copy.identity not in private:
+            with suppress(OSError):  # the model is still kept with the old mesh
+                write_records(home, [copy])
+    return staying
 
 
 def last_mesh_id(home: Path) -> str:
@@ -111,7 +95,8 @@ def store_mesh_id(home: Path, mesh_id: str) -> None:
 
 
 def _path_of(home: Path, record: ModelRecord) -> Path:
-    return home / DIRECTORY / f"{digest_hex(*(part.encode() for part in record.identity))}.json"
+    prefix = _PRIVATE_PREFIX if record.kind == PRIVATE else ""
+    return home / DIRECTORY / f"{prefix}{digest_hex(*(part.encode() for part in record.identity))}.json"
 
 
 def stamped(records: Iterable[ModelRecord], known: Iterable[ModelRecord]) -> list[ModelRecord]:

@@ -2,7 +2,7 @@
 
 A record can contain a system prompt, which is too large for gossip. So a card has only a digest of its node's records,
 and a node that sees an unknown digest fetches what it lacks. Merging is commutative, so nodes converge after any
-restart or partition.
+restart or partition. Private models are stored with the records, but never leave this node.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -20,7 +21,8 @@ import trio
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId, digest_hex
 from meshinfer.base.units import format_bytes
-from meshinfer.serving.records.files import DIRECTORY, read_records, records_in_mesh, stamped, write_records
+from meshinfer.models.lineage import shared_id
+from meshinfer.serving.records.files import DIRECTORY, read_records, stamped, was_received, write_records
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.mesh_name import NAME_KEY, MeshName
@@ -32,6 +34,8 @@ from meshinfer.wire.model_records import (
     MAX_RECORD_JSON_BYTES,
     MESH_NAME,
     OWN,
+    OWN_KINDS,
+    PRIVATE,
     RECORDS,
     ModelRecord,
     RecordsReply,
@@ -91,6 +95,11 @@ class ModelRegistry:
     def find(self, kind: str, key: str) -> ModelRecord | None:
         return self._by_identity.get(ModelRecord(kind, key).identity)
 
+    async def made_elsewhere(self, name: str) -> ModelRecord | None:
+        """The shared model of this name, if another laptop has made it."""
+        del name
+        return None
+
     async def note(self, records: Iterable[ModelRecord]) -> None:
         """Store records that are already stamped, except those that are outdated."""
         await self._merge(records)
@@ -111,7 +120,9 @@ class ModelRegistry:
                     f"the settings of {record.key} take {format_bytes(size_bytes)}",
                     expected=f"at most {format_bytes(MAX_RECORD_JSON_BYTES)}",
                 )
-        must_persist = any((each.kind == OWN and each.model_id) or each.kind in {CLIENT_KEY, MESH_NAME} for each in new)
+        must_persist = any(
+            (each.kind in OWN_KINDS and each.model_id) or each.kind in {CLIENT_KEY, MESH_NAME} for each in new
+        )
         await self._merge(new, must_persist=must_persist)
 
     async def reread(self) -> None:
@@ -131,7 +142,7 @@ class ReplicatedRegistry(ModelRegistry):
     def __init__(self, this_node: ThisNode) -> None:
         self._this_node, self._home = this_node, this_node.settings.home
         self._read_at_ns = self._written_at_ns()
-        super().__init__(records_in_mesh(self._home, (this_node.mesh_id, *this_node.earlier_mesh_ids)))
+        super().__init__(read_records(self._home))
         self._changing = trio.Lock()
         self._by_digest: dict[str, ModelRecord] = {}
         self._digest = ""
@@ -179,9 +190,19 @@ class ReplicatedRegistry(ModelRegistry):
             await self._merge(await self._this_node.in_thread(partial(read_records, self._home)))
             self._read_at_ns = written_at_ns
 
+    async def made_elsewhere(self, name: str) -> ModelRecord | None:
+        if (record := self.find(OWN, name)) and record.model_id:
+            return record if await self._this_node.in_thread(partial(was_received, self._home, record)) else None
+        return None
+
     async def restore_from(self, directory: Path) -> None:
-        """Merge the records that were set aside in `directory`."""
-        await self._merge(await self._this_node.in_thread(partial(read_records, directory)), is_received=True)
+        """Merge the records that were set aside in `directory`. A private copy of a model that returns is dropped."""
+        for record in await self._this_node.in_thread(partial(read_records, directory)):
+            is_received: bool = await self._this_node.in_thread(partial(was_received, directory, record))
+            await self._merge([record], is_received=is_received)
+        shared = {(each.key, each.model_id, each.at_ms) for each in self.records if each.kind == OWN and each.model_id}
+        copies = (it for it in self.records if it.kind == PRIVATE and (it.key, it.model_id, it.at_ms) in shared)
+        await self._merge(stamped([ModelRecord(PRIVATE, each.key) for each in copies], self.records))
 
     def _written_at_ns(self) -> int:
         with suppress(OSError):
@@ -215,7 +236,7 @@ class ReplicatedRegistry(ModelRegistry):
                 self._announce()
 
     def _announce(self) -> None:
-        self._by_digest = {each.digest: each for each in self.records}
+        self._by_digest = {each.digest: each for each in self.records if each.kind != PRIVATE}
         digests = "".join(sorted(self._by_digest))
         self._digest = digest_hex(digests.encode(), length_bytes=8) if digests else ""
         self._this_node.announce(model_records=self._digest)
@@ -228,10 +249,22 @@ class ReplicatedRegistry(ModelRegistry):
             reply = decode(RecordsReply, await self._this_node.mesh.call(node, RECORDS, request, timeout_seconds))
             if abs(time.time() - asked_at) < timeout_seconds:  # otherwise this node was suspended during the call
                 self._note_clocks(node, reply.clocks)
-            await self._merge(reply.records, is_received=True)
+            await self._keep_replaced(reply.records)
+            await self._merge((each for each in reply.records if each.kind != PRIVATE), is_received=True)
             if reply.continues_after <= after:
                 return
             after = reply.continues_after
+
+    async def _keep_replaced(self, received: Iterable[ModelRecord]) -> None:
+        """Make a model of this laptop private if another laptop, while apart, has given its name to a different one."""
+        for theirs in (each for each in self._newer(received).values() if each.kind == OWN and each.model_id):
+            own, private = self.find(OWN, theirs.key), self.find(PRIVATE, theirs.key)
+            if not (own and own.model_id) or (private and private.model_id) or await self.made_elsewhere(own.key):
+                continue
+            if (shared_id(own.model_id), own.settings) != (shared_id(theirs.model_id), theirs.settings):
+                await self._merge(stamped([replace(own, kind=PRIVATE)], self.records))
+                what = "another laptop has also made a model %s, so yours is now private; `meshinfer rm %s` drops yours"
+                log.warning(what, own.key, own.key)
 
     def _note_clocks(self, sender: NodeId, clocks: Iterable[tuple[NodeId, int]]) -> None:
         now_ms, ahead = time.time_ns() // 1_000_000, self.clocks_ahead_ms

@@ -22,11 +22,8 @@ from meshinfer.api.admin.recent_requests import RequestProgress
 from meshinfer.api.generation import InFlight
 from meshinfer.api.http.routing import route
 from meshinfer.api.preparation import RequestContext
-from meshinfer.api.security.client_keys import new_key
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.polling import wait_until
-from meshinfer.serving.records.files import records_in_mesh, write_records
-from meshinfer.wire.model_records import OWN, ModelRecord
 from meshinfer.wire.records import BATCH_PRIORITY
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.tools.backend import NODE_IDS, Script
@@ -120,6 +117,37 @@ async def test_every_route_judges_no_key_a_clients_a_removed_one_and_the_owners(
         assert seen > OPEN | FOR_CLIENTS | {"POST /invitation", "POST /keys", "DELETE /members/{node}", "PUT /pause"}
 
 
+async def test_a_private_model_exists_only_for_the_owner_until_it_is_shared(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        chat = {"from": MODEL, "messages": [{"role": "user", "content": "my diagnosis"}], "stream": False}
+        for path, body in (
+            ("/api/create", {"model": "diary", "private": True, **chat}),
+            ("/api/copy", {"source": "diary", "destination": "diary-copy"}),
+            ("/api/create", {"model": "diary-child", "from": "diary", "stream": False}),
+        ):
+            assert (await node.ask(OWNER, "POST", path, body)).status_code == 200
+
+        async def seen_by(key: str) -> set[tuple[bool, int, int]]:
+            lists = [(await node.ask(key, "GET", path)).text for path in ("/api/tags", "/v1/models")]
+            lists.append(json.dumps((await node.first_event(key))["changed"]["own_models"]))
+            found = set[tuple[bool, int, int]]()
+            for name in ("diary", "diary-copy", "diary-child"):
+                shown = await node.ask(key, "POST", "/api/show", {"model": name})
+                assert ("my diagnosis" in shown.text) == (key == OWNER)
+                answer = await node.ask(key, "POST", "/v1/chat/completions", {**ASK, "model": name})
+                found.add((any(name in each for each in lists), shown.status_code, answer.status_code))
+            return found
+
+        assert await seen_by(OWNER) == {(True, 200, 200)}
+        assert "diary" not in json.dumps(await node.first_event(node.ann))
+        assert await seen_by(node.ann) == {(False, 404, 404)}
+        assert "diary" not in "".join(
+            [(await node.ask(node.ann, "GET", path)).text for path in ("/api/ps", "/instance")]
+        )
+        await node.ask(OWNER, "POST", "/api/copy", {"source": "diary", "destination": "diary", "private": False})
+        assert await seen_by(node.ann) == {(True, 200, 200), (False, 404, 404)}
+
+
 async def test_a_new_route_is_closed_to_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     @route("GET", "/new")
     async def new(_self: object, _request: object) -> Response:
@@ -186,14 +214,6 @@ async def test_a_client_takes_no_model_from_another_program(tmp_path: Path, monk
         for path, body in (("/v1/chat/completions", ASK), ("/v1/embeddings", {"input": "text"})):
             response = await node.ask(node.ann, "POST", path, {**body, "model": "only/there"})
             assert (response.status_code, "add only/there to the mesh" in response.text) == (403, True)
-
-
-async def test_keys_stay_with_their_mesh_also_after_its_key_has_changed(tmp_path: Path) -> None:
-    key, name = new_key("ann")[1], ModelRecord(OWN, "clerk", MODEL)
-    records_in_mesh(tmp_path, ["first"])
-    write_records(tmp_path, [key, name])
-    assert key in records_in_mesh(tmp_path, ["second", "first"])
-    assert records_in_mesh(tmp_path, ["another"]) == records_in_mesh(tmp_path, ["another"]) == [name]
 
 
 async def test_each_key_has_its_own_salt_whatever_its_program(tmp_path: Path) -> None:

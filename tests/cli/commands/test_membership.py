@@ -8,9 +8,8 @@ from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
 from meshinfer.serving.records.files import store_mesh_id, write_records
-from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, join, new_join_code, store_roster
+from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, join, new_join_code
 from meshinfer.wire.model_records import OWN, ModelRecord
-from meshinfer.wire.roster import Roster, RosterEntry
 from tests.system.privacy_kit import is_private
 
 
@@ -35,14 +34,11 @@ def test_invite_prints_the_code_given_to_join(tmp_path: Path):
     assert json.loads(run(tmp_path, "invite", "--json").stdout) == {"join_code": code}
 
 
-@pytest.mark.parametrize("is_own_gpu", [True, False])
-def test_join_names_the_own_models_that_stay_with_other_laptops(tmp_path: Path, is_own_gpu: bool):
-    code = new_join_code().reveal()
-    store_mesh_id(tmp_path, join(tmp_path, code).key.mesh_id)
-    store_roster(tmp_path, Roster(code, (RosterEntry("a"), RosterEntry("b", main_node_id="a" * is_own_gpu))))
+def test_join_names_the_own_models_that_become_private(tmp_path: Path):
+    store_mesh_id(tmp_path, join(tmp_path, new_join_code().reveal()).key.mesh_id)
     write_records(tmp_path, [ModelRecord(OWN, "poet", "owner/tiny")])
 
-    assert ("own models (poet)" in run(tmp_path, "join", new_join_code().reveal()).stderr) != is_own_gpu
+    assert "private to this laptop (poet)" in run(tmp_path, "join", new_join_code().reveal()).stderr
 
 
 def test_stored_code_is_readable_only_by_its_owner(tmp_path: Path):

@@ -27,7 +27,7 @@ def test_create_reads_what_notepad_saves(mesh: ScriptedAgent, tmp_path: Path, en
 
     assert "line 4: PARSER is not applied" in result.stderr
     assert ("guessed as Windows-" in result.stderr) == (encoding == "cp1252")
-    assert mesh.asked[-1][1].items() >= {"model": "cafe", "from": "tiny", "system": "Café\n[b]"}.items()
+    assert dict(mesh.asked)["/api/create"].items() >= {"model": "cafe", "from": "tiny", "system": "Café\n[b]"}.items()
 
 
 @pytest.mark.parametrize("verb", ["run", "chat"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import shutil
 from collections.abc import AsyncGenerator
@@ -13,6 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshinfer.api.security.client_keys import new_key
 from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.planning.workload import Constraints, Workload
@@ -21,9 +23,10 @@ from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.transport.mesh_key import join
 from meshinfer.wire.detached import RequestHeader, SummariesRequest, result_file_ids
 from meshinfer.wire.messages import Place
-from meshinfer.wire.model_records import DELETION, OWN, ModelRecord
+from meshinfer.wire.model_records import DELETION, OWN, PRIVATE, ModelRecord, ModelSettings
 from meshinfer.wire.warning_topics import WarningTopic
 from tests.caches.store_kit import KIND, conversation, put_chain, reach
+from tests.mesh.test_name import TEAM
 from tests.sim.failover.test_batches import HEADER, SECRET, equip, start, when_done
 from tests.sim.membership.test_removal import FIRST_CODE, without_scrypt  # noqa: F401 - a fixture
 
@@ -109,8 +112,8 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
         assert laptop.block_store.size_bytes == 0
 
 
-def own_models(node: SimNode) -> set[str]:
-    return {each.key for each in node.serving.registry.records if each.kind == OWN and each.model_id}
+def own_models(node: SimNode, kind: str = OWN) -> set[str]:
+    return {each.key for each in node.serving.registry.records if each.kind == kind and each.model_id}
 
 
 async def test_own_models_stay_with_a_shared_mesh(autojump_clock: MockClock):
@@ -118,17 +121,18 @@ async def test_own_models_stay_with_a_shared_mesh(autojump_clock: MockClock):
         other, laptop = cluster.nodes
         for node in cluster.nodes:
             await node.serving.registry.put([ModelRecord(OWN, node.name, cluster.model.model_id)])
-        await other.serving.registry.put([ModelRecord(DELETION, "deleted", "deleted")])
-        assert len(laptop.serving.registry.records) == 3
+        await other.serving.registry.put([ModelRecord(DELETION, "deleted", "deleted"), new_key("ann")[1], TEAM.record])
+        assert len(laptop.serving.registry.records) == 5
         cluster.kill(other)
         for _ in range(2):  # the second time, its roster names no other laptop
             laptop = await move(cluster, laptop, OTHER_CODE, None)
-            assert laptop.serving.registry.records == ()
+            assert [(each.kind, each.key) for each in laptop.serving.registry.records] == [(PRIVATE, laptop.name)]
             laptop = await move(cluster, laptop, FIRST_CODE, None)
-            assert own_models(laptop) == {other.name, laptop.name}
+            await trio.sleep(1)
+            assert (own_models(laptop), own_models(laptop, PRIVATE)) == ({other.name, laptop.name}, set())
 
 
-async def test_a_lone_laptop_brings_its_own_models_to_its_first_mesh_and_loses_none(autojump_clock: MockClock):
+async def test_a_lone_laptop_keeps_its_own_models_from_its_first_mesh_and_loses_none(autojump_clock: MockClock):
     async with mesh_of(1) as cluster:
         (laptop,) = cluster.nodes
         await laptop.serving.registry.put([ModelRecord(OWN, name, cluster.model.model_id) for name in ("poet", "cook")])
@@ -136,8 +140,48 @@ async def test_a_lone_laptop_brings_its_own_models_to_its_first_mesh_and_loses_n
         club = await cluster.start("club", laptop.home.with_name("club"))
         await club.serving.registry.note([ModelRecord(OWN, "cook", at_ms=2**50)])
         laptop = await move(cluster, laptop, OTHER_CODE, club)
-        assert own_models(laptop) == own_models(club) == {"poet"}
+        assert own_models(laptop, PRIVATE) == {"poet", "cook"}
+        assert own_models(club) == own_models(club, PRIVATE) == set()
         assert own_models(await move(cluster, laptop, FIRST_CODE, None)) == {"poet", "cook"}
+
+
+async def test_two_models_of_one_name_both_stay_when_their_laptops_meet(autojump_clock: MockClock):
+    async with mesh_of(2) as cluster:
+        cluster.network.cut([(first := cluster.nodes[0]).node_id], [(second := cluster.nodes[1]).node_id])
+        for node in (first, second):
+            record = ModelRecord(OWN, "notes", cluster.model.model_id, settings=ModelSettings(node.name))
+            await node.serving.registry.put([record])
+        cluster.network.heal()
+        await cluster.until(lambda: own_models(first, PRIVATE) == {"notes"}, 90)
+        await trio.sleep(5)
+        texts = [{each.kind: each.settings.system for each in it.serving.registry.records} for it in (first, second)]
+        assert texts == [{OWN: second.name, PRIVATE: first.name}, {OWN: second.name}]
+        assert await first.serving.registry.made_elsewhere("notes")
+        assert not await second.serving.registry.made_elsewhere("notes")
+
+
+async def test_an_update_makes_each_saved_chat_private_and_deletes_its_copies(autojump_clock: MockClock):
+    async with mesh_of(2) as cluster:
+        saver, other = cluster.nodes
+        chat = ModelSettings(messages=(("user", "my diagnosis"),))
+        await saver.serving.registry.put(
+            [ModelRecord(OWN, name, cluster.model.model_id, settings=chat) for name in ("Health", "shared")]
+        )
+        for node, text in ((saver, "my diagnosis"), (other, "an older chat of that name")):
+            (node.home / "chats").mkdir()
+            (node.home / "chats" / "health.json").write_text(
+                json.dumps({"messages": [{"role": "user", "content": text}]})
+            )
+            (node.home / "chats-are-private").unlink()
+            cluster.kill(node)
+        other = await cluster.restart(other)
+        await cluster.settle([other, saver := await cluster.restart(saver)])
+        await trio.sleep(5)
+        assert [(own_models(each), own_models(each, PRIVATE)) for each in (saver, other)] == [
+            ({"shared"}, {"Health"}),
+            ({"shared"}, set()),
+        ]
+        assert sum(b"my diagnosis" in path.read_bytes() for path in (other.home / "model-names").iterdir()) == 1
 
 
 @pytest.mark.parametrize(("missed_clear", "kept"), [("owner/other", [KIND.model_id]), ("", [])])

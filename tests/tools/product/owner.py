@@ -13,7 +13,7 @@ from meshinfer.testing.clocks import shared_time
 from meshinfer.wire.codec import PROTOCOL_VERSION
 from tests.tools.product.history import RunHistory, action, one_of
 from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, HttpReply
-from tests.tools.product.promises import check_removed_laptop, check_stays_unloaded, loaded_models
+from tests.tools.product.promises import check_removed_laptop, check_stays_unloaded, found_in, loaded_models
 
 _SECONDS = (3, 12, 30)
 """How long a state lasts. The longest exceeds the time for which a request waits for a laptop."""
@@ -105,6 +105,27 @@ async def _delete_model(history: RunHistory, rng: random.Random) -> None:
                 history.require(is_named, "report", f"the refusal names no batch: {reply.body[:300]!r}")
         await trio.sleep(rng.choice(_SECONDS))
         this_node.announce(models=held)
+
+
+@action("owner", "POST /api/create", "POST /api/copy")
+async def _save_chat(history: RunHistory, rng: random.Random) -> None:
+    """What `/save` sends, and a copy of it. Neither reaches another caller or another disk."""
+    laptop, name = history.entry(rng), f"chat-{rng.getrandbits(40):x}"
+    chat = {"model": name, "from": _busy_model(history, rng), "messages": [{"role": "user", "content": name}]}
+    if (
+        await _command(history, laptop, "POST", "/api/create", chat | {"private": True, "stream": False})
+    ).status != 200:
+        return
+    await _command(history, laptop, "POST", "/api/copy", {"source": name, "destination": f"{name}-copy"})
+    await trio.sleep(rng.choice(_SECONDS))
+    for other in history.household.members:
+        for key in history.keys:
+            reply = await other.call("GET", "/api/tags", key=key)
+            is_listed, is_owner = f"{name}:".encode() in reply.body, other is laptop and not key
+            history.require(is_owner or not is_listed, "share", f"{other.name} lists another's saved chat")
+        copies = [] if other is laptop else found_in(other.node.home, [name.encode()])
+        history.require(not copies, "share", f"{other.name} has a copy of a saved chat")
+    history.outcomes.append("saved chat")
 
 
 @action("owner", "POST /instance/{instance_id}/check")

@@ -112,7 +112,7 @@ async def check_stays_unloaded(history: RunHistory, model: str, start: float, re
 
 def check_removed_laptop(history: RunHistory, laptop: HouseholdLaptop, removed_at: float) -> None:
     others = (each for each in history.objects if each.laptop is not laptop and each.created.end < removed_at)
-    for canary in _found_in(laptop.node.home, [each.canary for each in others]):
+    for canary in found_in(laptop.node.home, [each.canary for each in others]):
         history.require(False, "mesh", f"the removed {laptop.name} keeps {canary!r}")
 
 
@@ -195,13 +195,13 @@ async def check_objects(history: RunHistory) -> None:
         else:
             _check_response(history, stored, reply.json)
     for laptop in history.household.members:
-        for canary in _found_in(laptop.node.home, gone):
+        for canary in found_in(laptop.node.home, gone):
             history.require(False, "deletion", f"{laptop.name} keeps {canary!r}")
     for laptop in history.household.laptops[history.household.count :]:
         listed = [
             each for path in ("/v1/files", "/v1/batches") for each in (await laptop.call("GET", path)).json["data"]
         ]
-        found = listed or _found_in(laptop.node.home, [each.canary for each in history.objects])
+        found = listed or found_in(laptop.node.home, [each.canary for each in history.objects])
         history.require(not found, "mesh", f"a laptop of another mesh has {found}")
         history.outcomes.append("other mesh checked")
 
@@ -276,6 +276,6 @@ async def check_rest(history: RunHistory) -> None:
         history.require(False, "rest", what)
 
 
-def _found_in(home: Path, canaries: list[bytes]) -> list[bytes]:
+def found_in(home: Path, canaries: list[bytes]) -> list[bytes]:
     contents = [path.read_bytes() for path in home.rglob("*") if path.is_file()]
     return [canary for canary in canaries if canary and any(canary in content for content in contents)]
