@@ -355,7 +355,7 @@ environment() {
         tail -n 20 "$log" >&2
         return 1
     fi
-    if [ -d "$replaced" ]; then "$PYTHON" -P -m meshinfer.cli.replaced_environment "$replaced" && rm -rf "$replaced"; fi
+    if [ -d "$replaced" ]; then "$PYTHON" -P -m meshinfer.cli.updating restore "$replaced" && rm -rf "$replaced"; fi
     _stamp_text >"$venv/.meshinfer-$1"
     rm -f "$log"
 }

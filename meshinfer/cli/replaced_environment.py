@@ -1,16 +1,14 @@
-"""Restores the extras of an environment that an installer has replaced: `python -m meshinfer.cli.replaced_environment
-LIB`.
+"""Restores the extras of an environment that an installer has replaced.
 
-LIB is the old environment's `lib` directory, whose Python interpreter may no longer exist. The llama.cpp and mlx-vlm
-packages work with every Python version, so they are copied from LIB. That needs no internet, and keeps a build that the
-user chose or compiled.
+The old environment's Python interpreter may no longer exist. The llama.cpp and mlx-vlm packages work with every Python
+version, so they are copied from its `lib` directory. That needs no internet, and keeps a build that the user chose or
+compiled.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
-import sys
 from contextlib import suppress
 from importlib import metadata
 from pathlib import Path
@@ -72,7 +70,3 @@ def _restore(extra: str, packages: list[metadata.Distribution]) -> None:
 
 def _say(text: str) -> None:
     err.print(printable(text), markup=False, soft_wrap=True)
-
-
-if __name__ == "__main__":
-    restore_extras(Path(sys.argv[1]))

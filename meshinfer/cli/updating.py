@@ -1,18 +1,26 @@
 """The steps of the installers that need an installed meshinfer: `python -m meshinfer.cli.updating STEP`.
 
-A later release's installer runs this release's `stop`, so that step's output and exit codes must not change.
+A later release's installer runs this release's `state`, `stop`, `start` and `resume`. So this module's name, and those
+steps' output and exit codes, must not change.
 
-    apply      restarts an outdated agent if it is idle, or prints how to restart it
+    restore LIB   installs the extras of a replaced environment, whose `lib` directory is LIB
+    gpu           adds a prebuilt llama.cpp if this machine has an AMD or Intel GPU
+    kernels       compiles the CPU kernels of an installed llama.cpp, and downloads nothing
+    running       exits with 0 if the agent runs
+    apply         restarts an outdated agent if it is idle, or prints how to restart it
 
 Only on Windows:
 
-    stop       stops this installation's agent gracefully, and prints `service` if it ran as the service
-    resume     starts the service again
-    firewall   prints the command that opens the firewall for other laptops
+    state         prints as JSON whether the agent is busy, and its variables if it runs in the background
+    stop          stops this installation's agent gracefully, and prints `service` if it ran as the service
+    start         starts the agent in the background again
+    resume        starts the service again
+    firewall      prints the command that opens the firewall for other laptops
 """
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -20,7 +28,7 @@ from pathlib import Path
 import psutil
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.agents.background import end_agent
+from meshinfer.cli.agents.background import end_agent, ensure_agent, environment_of, is_busy, runs_in_background
 from meshinfer.cli.agents.stale_agent import update_agent
 from meshinfer.cli.output.terminal import err, out
 from meshinfer.config import default_home
@@ -29,6 +37,8 @@ from meshinfer.system.services import TaskScheduler, service_manager
 from meshinfer.system.terminal import use_any_encoding
 from meshinfer.system.windows.installation import STILL_IN_USE
 from meshinfer.transport.home_lock import agent_runs
+
+# ruff: noqa: PLC0415 - stopping the agent must not depend on the engines' libraries, which a failed update may have broken
 
 _EXIT_SECONDS = 5.0
 """How long to wait for processes to exit. A Windows launcher briefly outlives its Python process."""
@@ -65,12 +75,33 @@ def _stop(service: TaskScheduler) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Run the step that the argument names."""
+    """Run the step that the arguments name."""
     use_any_encoding()
+    home = default_home().absolute()
     try:
         match arguments:
+            case ["restore", lib]:
+                from meshinfer.cli.replaced_environment import restore_extras
+
+                restore_extras(Path(lib))
+            case ["gpu"]:
+                from meshinfer.cli.engine.extras import INDEX_VARIABLE
+                from meshinfer.cli.engine.install import provide_for_gpu
+
+                provide_for_gpu(home, os.environ.get(INDEX_VARIABLE, ""))
+            case ["kernels"]:
+                from meshinfer.cli.engine.kernels import provide_kernels
+
+                provide_kernels(home, may_download=False)
+            case ["running"]:
+                sys.exit(not agent_runs(home))
             case ["apply"]:
-                update_agent(default_home(), takes_over=True)
+                update_agent(home, takes_over=True)
+            case ["state"]:
+                variables = dict(environment_of(home)) if runs_in_background(home) else {}
+                sys.stdout.write(json.dumps([is_busy(home), variables]))
+            case ["start"]:
+                err.print(f"The agent runs in the background, at {ensure_agent(home)[0]}", soft_wrap=True, markup=False)
             case ["stop"]:
                 service = service_manager()
                 assert isinstance(service, TaskScheduler)

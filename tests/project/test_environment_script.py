@@ -19,7 +19,7 @@ case "$*" in
     -V | --version) echo Python VERSION.0 ;;
     *version_info*) exec "REAL" -S -c "FACTS
 $2" ;;
-    *replaced_environment*) cp -R "$4" "${0%/*}/../restored" ;;
+    *"updating restore"*) cp -R "$5" "${0%/*}/../restored" ;;
     *platform.machine*) echo MACHINE ;;
     "-m venv "*) mkdir -p "$3/bin" "$3/lib" && cp "$0" "$3/bin/python" ;;
     *locked_install*)

@@ -76,7 +76,7 @@ def test_a_gpu_is_prepared_and_a_failure_there_leaves_the_cpu(machine: Machine) 
     installed = machine.run(machine.checkout / "scripts" / "install")
     assert installed.returncode == 0
     assert "-m meshinfer.engine.mlx.machine.cuda\nGoing on with the CPU." in installed.stderr
-    assert "-m meshinfer.cli.engine.install \nGoing on without llama.cpp." in installed.stderr
+    assert "-m meshinfer.cli.updating gpu\nGoing on without llama.cpp." in installed.stderr
 
 
 def test_nothing_is_installed_for_a_gpu_that_the_user_has_switched_off(machine: Machine) -> None:
@@ -89,13 +89,13 @@ def test_nothing_is_installed_for_a_gpu_that_the_user_has_switched_off(machine: 
 def test_no_engine_is_installed_if_the_settings_allow_no_gpu(machine: Machine) -> None:
     machine.python.write_text('#!/bin/sh\necho "$*" >&2\n')
     machine.python.with_name("meshinfer").write_text("#!/bin/sh\necho none\n")
-    assert "engine.install" not in machine.run(machine.checkout / "scripts" / "install").stderr
+    assert "updating gpu" not in machine.run(machine.checkout / "scripts" / "install").stderr
 
 
 @pytest.mark.parametrize("agent_runs", [False, True])
 def test_only_an_update_of_a_running_agent_waits_for_the_kernels(machine: Machine, agent_runs: bool) -> None:
     machine.python.write_text(
-        f'#!/bin/sh\ncase "$*" in *--check) exit 1 ;; *agent_runs*) exit {int(not agent_runs)} ;; esac\n'
+        f'#!/bin/sh\ncase "$*" in *--check) exit 1 ;; *running) exit {int(not agent_runs)} ;; esac\n'
     )
     shutil.copy(machine.python, machine.home / "g++")
     errors = machine.run(machine.checkout / "scripts" / "install", path=f"{SYSTEM}:{machine.home}").stderr

@@ -70,6 +70,19 @@ def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:
         assert f"version_info < (3, {int(PYTHONS[-1][2:]) + 1})" in (ROOT / installer).read_text(encoding="utf-8")
 
 
+def test_the_modules_that_texts_run_or_import_exist() -> None:
+    """No linter sees a module's name in a script, a workflow, the manual or a string."""
+    named = re.compile(
+        r"""(?:-m |["'; ]import |["']from |(?<!\w)(?:module_command\(\s*|"-m", ))"?(meshinfer(?:\.\w+)+)(?![\w.{])"""
+    )
+    patterns = ("scripts/**/*", ".ci/*", ".github/**/*", "Dockerfile", "docs/**/*.md", "meshinfer/**/*.py", "meshinfer/**/install.*")  # fmt: skip
+    files = (path for pattern in patterns for path in ROOT.glob(pattern) if path.is_file() and path.suffix != ".pyc")
+    modules = {name for path in files for name in named.findall(path.read_text(encoding="utf-8"))}
+    paths = [ROOT.joinpath(*name.split(".")) for name in sorted(modules)]
+    assert "meshinfer.cli.updating" in modules
+    assert [path for path in paths if not (path.with_suffix(".py").exists() or (path / "__init__.py").exists())] == []
+
+
 def _on_a_mac(kind: str, python: str) -> dict[str, SpecifierSet]:
     return _applying(requirement_sets()[kind], "darwin", python)
 

@@ -3,14 +3,10 @@
 The candidates are tried in this order: a prebuilt GPU wheel, compiling for the GPU, the prebuilt CPU wheel, compiling
 for the CPU, and the Vulkan wheel run on the CPU. The installed build is replaced only after the new one has passed a
 trial run.
-
-On machines with an AMD or Intel GPU, `scripts/install` adds a prebuilt llama.cpp by running this module with the URL of
-a wheel index.
 """
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -24,7 +20,6 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine import wheels
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
-from meshinfer.config import default_home
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
 from meshinfer.serving.machine.device_trials import DeviceTrials
@@ -308,7 +303,3 @@ def _remedy(backend: LlamaBackend) -> str:
     tool = tool_advice(backend)
     online = "run it again when the internet can be reached"
     return f"{online}, or after installing {tool}" if tool else f"{online}, or let another laptop run `meshinfer share`"
-
-
-if __name__ == "__main__":
-    provide_for_gpu(default_home(), *sys.argv[1:2])

@@ -1,7 +1,4 @@
-"""Adds our CPU kernels to an installed llama.cpp. Only this module downloads a compiler, so an agent never does.
-
-The installers run it as a program after an update. It then downloads nothing.
-"""
+"""Adds our CPU kernels to an installed llama.cpp. Only this module downloads a compiler, so an agent never does."""
 
 from __future__ import annotations
 
@@ -15,7 +12,6 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import err, printable
-from meshinfer.config import default_home
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats.extras import LLAMA, installed_extras
 from meshinfer.models.progress import Progress, ProgressObserver
@@ -85,7 +81,3 @@ def _download(compiler: PinnedCompiler, archive: Path) -> None:
             download_one(client, compiler.url, archive, None, report)
     except (httpx.HTTPError, httpx.InvalidURL) as error:
         raise MeshinferError(f"{compiler.name} cannot be downloaded ({one_line(error)})") from error
-
-
-if __name__ == "__main__":
-    provide_kernels(default_home(), may_download=False)

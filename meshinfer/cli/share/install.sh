@@ -72,10 +72,10 @@ exec(web.build_opener(web.ProxyHandler({})).open(sys.argv[1] + "/fetch.py").read
         exit 1
     }
     if [ -d "$replaced" ]; then
-        PIP_NO_INDEX=1 PIP_FIND_LINKS=$scratch "$app/bin/python" -P -m meshinfer.cli.replaced_environment "$replaced" &&
+        PIP_NO_INDEX=1 PIP_FIND_LINKS=$scratch "$app/bin/python" -P -m meshinfer.cli.updating restore "$replaced" &&
             rm -rf "$replaced"
     fi
-    "$app/bin/python" -P -m meshinfer.cli.engine.kernels || : # for an earlier installation's llama.cpp
+    "$app/bin/python" -P -m meshinfer.cli.updating kernels || : # for an earlier installation's llama.cpp
     # The other laptop's llama.cpp may be built for another GPU or processor. An earlier installation's build stays.
     for wheel in "$scratch"/llama_cpp_python-*.whl; do
         if [ -f "$wheel" ] && ! "$app/bin/python" -c 'import sys; from meshinfer.models.formats import extras

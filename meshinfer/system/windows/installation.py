@@ -28,10 +28,13 @@ STILL_IN_USE = 3
 _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
 _CPP_RUNTIME = ("msvcp140.dll", "vcomp140.dll")
 _HAS_LLAMA = "from meshinfer.models.formats.extras import *; raise SystemExit(LLAMA not in installed_extras())"
-# The scripts below also run in the release that is being replaced, so they use only names that exist in 0.2.0.
-_AGENT = "from meshinfer.cli import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
-_AGENT_STATE = f"{_AGENT}import json; print(json.dumps([b.is_busy(home), b.runs_in_background(home) and dict(b.environment_of(home))]))"
-_START_AGENT = f"{_AGENT}print('The agent runs in the background, at', b.ensure_agent(home)[0])"
+_UPDATING = "meshinfer.cli.updating"
+_OLD_IMPORTS = "from meshinfer.cli import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
+_OLD_STEPS = {
+    "state": "import json; print(json.dumps([b.is_busy(home), dict(b.environment_of(home)) if b.runs_in_background(home) else {}]))",
+    "start": "print('The agent runs in the background, at', b.ensure_agent(home)[0])",
+}
+"""Programs for the steps that an installed release up to 0.9.0 lacks. `_OLD_IMPORTS` works only in those releases."""
 
 
 def say(text: str) -> None:
@@ -90,29 +93,34 @@ class Installation:
         is_busy, variables = self._agent_state()
         if is_busy:
             sys.exit("The agent may be serving a request or a pull. Run this again later, or after `meshinfer leave`.")
-        stop = [self._python, "-P", "-m", "meshinfer.cli.updating", "stop"]
         stopped = None
-        if _succeeds(self._python, "-P", "-c", "import meshinfer.cli.updating", quiet=True):
-            stopped = subprocess.run(stop, stdout=subprocess.PIPE, check=False)
+        if _succeeds(self._python, "-P", "-c", f"import {_UPDATING}", quiet=True):
+            stopped = subprocess.run(self._step("stop"), stdout=subprocess.PIPE, check=False)
         try:
             if stopped and stopped.returncode == STILL_IN_USE:
                 sys.exit(1)
             yield
         finally:
             if stopped and b"service" in stopped.stdout:
-                _succeeds(*stop[:-1], "resume")
+                _succeeds(*self._step("resume"))
             elif variables:
                 with suppress(OSError):  # the failed installation has left no Python
-                    subprocess.run([self._python, "-P", "-c", _START_AGENT], env=variables, check=False)
+                    subprocess.run(self._step("start"), env=variables, check=False)
+
+    def _step(self, name: str, *arguments: Path) -> list[str | Path]:
+        """The command that runs a step of `_UPDATING` in whichever release is installed at this moment."""
+        if name in _OLD_STEPS and _succeeds(self._python, "-P", "-c", _OLD_IMPORTS, quiet=True):
+            return [self._python, "-P", "-c", _OLD_IMPORTS + _OLD_STEPS[name]]
+        return [self._python, "-P", "-m", _UPDATING, name, *arguments]
 
     def _agent_state(self) -> tuple[bool, dict[str, str]]:
         """Whether the agent is busy, and its environment variables if it runs in the background."""
         try:
-            asked = subprocess.run([self._python, "-P", "-c", _AGENT_STATE], capture_output=True, check=False)
+            asked = subprocess.run(self._step("state"), capture_output=True, check=False)
             is_busy, variables = json.loads(asked.stdout)
         except (OSError, ValueError):  # nothing is installed yet
             return False, {}
-        return is_busy, variables or {}
+        return is_busy, variables
 
     def _make_environment(self) -> None:
         same = f"import pip, sys; sys.exit((sys.base_prefix, sys.version) != {(sys.base_prefix, sys.version)!a})"
@@ -143,8 +151,7 @@ class Installation:
         return self._mark.exists() or (config.is_file() and b" --clear " in config.read_bytes())
 
     def _restore_extras(self) -> None:
-        restore = (self._python, "-P", "-m", "meshinfer.cli.replaced_environment", self._replaced)
-        if self._replaced.exists() and _succeeds(*restore):
+        if self._replaced.exists() and _succeeds(*self._step("restore", self._replaced)):
             shutil.rmtree(self._replaced, ignore_errors=True)
 
     def _install_packages(self, project: Path, scratch: Path) -> None:
@@ -194,7 +201,7 @@ class Installation:
         """
         wheel = next(scratch.glob("llama_cpp_python-*.whl"), None)
         if _succeeds(self._python, "-P", "-c", _HAS_LLAMA):
-            _succeeds(self._python, "-P", "-m", "meshinfer.cli.engine.kernels")
+            _succeeds(*self._step("kernels"))
             return
         if wheel is None or not _succeeds(self._command, "engine", "install", "--wheel", wheel):
             say("Going on without llama.cpp, so models are slow here. `meshinfer engine install` adds it later.")
@@ -202,8 +209,8 @@ class Installation:
     def _finish(self) -> None:
         if not _succeeds(self._command, "version"):
             sys.exit(f"{self._command} does not run. A virus scanner or a policy may block it.")
-        _succeeds(self._python, "-P", "-m", "meshinfer.cli.updating", "firewall")
-        _succeeds(self._python, "-P", "-m", "meshinfer.cli.updating", "apply")
+        _succeeds(*self._step("firewall"))
+        _succeeds(*self._step("apply"))
         is_new = add_to_user_path(str(self._command.parent))
         first = shutil.which("meshinfer")
         if first and not Path(first).samefile(self._command):

@@ -39,7 +39,7 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
         variables = without_secrets() | {"MESHINFER_KERNELS": "off", nvidia.DEVICE_VARIABLE: nvidia.CPU}
         engine = run_tool(module_command("meshinfer.runner", "accelerator"), stderr=None, env=variables)
         if lib := next(filter(Path.is_dir, (earlier / "lib", earlier / "Lib")), None):
-            run_tool(module_command("meshinfer.cli.replaced_environment", str(lib)), stderr=None)
+            run_tool(module_command("meshinfer.cli.updating", "restore", str(lib)), stderr=None)
         if any(file.role == "llama" and system in file.systems for file in contents.files):
             try:
                 build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
