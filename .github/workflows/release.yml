@@ -70,4 +70,4 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           awk '/^## / { part++; next } part == 1' CHANGELOG.md >notes.md
-          gh release create "$GITHUB_REF_NAME" dist/*.whl meshinfer/cli/share/install.ps1 --draft --verify-tag --notes-file notes.md
+          gh release create "$GITHUB_REF_NAME" dist/*.whl scripts/install.ps1 --draft --verify-tag --notes-file notes.md

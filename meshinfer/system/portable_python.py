@@ -1,14 +1,11 @@
-"""Packs this Python for another Windows laptop. Windows ships no Python, but can run a copy from any folder."""
+"""The files of this Python, for another Windows laptop. Windows ships no Python, but can run a copy from any folder."""
 
 from __future__ import annotations
 
 import os
 import sys
-import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-
-from meshinfer.system.host import is_windows
 
 _LEFT_OUT = {"site-packages", "__pycache__", "test", "idlelib", "tkinter", "turtledemo"}
 _CPP_RUNTIME = ("msvcp140*.dll", "vcomp140.dll", "vcruntime140*.dll", "concrt140.dll")
@@ -18,13 +15,8 @@ Installing the runtime takes an administrator, but copies beside python.exe work
 """
 
 
-def pack_python(archive: Path) -> None:
-    """Zip this Python into `archive`, in the layout of Python's NuGet package. Does nothing except on Windows."""
-    if is_windows():
-        files = dict(python_files(Path(sys.base_prefix), Path(os.environ["SYSTEMROOT"], "System32")))
-        with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED, compresslevel=1, strict_timestamps=False) as packed:
-            for name, file in files.items():
-                packed.write(file, f"tools/{name}")
+def own_python_files() -> Iterator[tuple[str, Path]]:
+    return python_files(Path(sys.base_prefix), Path(os.environ["SYSTEMROOT"], "System32"))
 
 
 def python_files(prefix: Path, system: Path) -> Iterator[tuple[str, Path]]:
@@ -32,7 +24,7 @@ def python_files(prefix: Path, system: Path) -> Iterator[tuple[str, Path]]:
     for pattern in ("python*.exe", "*.dll", "LICENSE*", "DLLs/*.*", "Library/bin/*.dll"):  # conda uses Library/bin
         yield from ((file.relative_to(prefix).as_posix(), file) for file in prefix.glob(pattern))
     for directory, folders, names in os.walk(prefix / "Lib"):
-        folders[:] = set(folders) - _LEFT_OUT
+        folders[:] = sorted(set(folders) - _LEFT_OUT)
         yield from ((Path(directory, name).relative_to(prefix).as_posix(), Path(directory, name)) for name in names)
     if not (prefix / "msvcp140.dll").exists():
         yield from ((file.name.lower(), file) for pattern in _CPP_RUNTIME for file in system.glob(pattern))

@@ -10,19 +10,18 @@ import threading
 import zipfile
 from collections.abc import Generator
 from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
-from meshinfer.cli.share.command import write_installers
-from meshinfer.cli.share.server import ShareServer
-from meshinfer.transport.share_address import install_command
 from tests.cli.powershell import needs_powershell, run_powershell
 
 pytestmark = [pytest.mark.slow, needs_powershell, pytest.mark.posix("the stand-ins are shell scripts")]
 
 ROOT = Path(__file__).parents[2]
-INSTALLER = "meshinfer/cli/share/install.ps1"
+INSTALLER = "scripts/install.ps1"
 PROGRAM = "meshinfer/system/windows/installation.py"
 
 
@@ -47,7 +46,7 @@ class Laptop:
         self.app = self.user / "Programs" / "meshinfer"
         self.path = [os.defpath]
         self.clone = self.user / "meshinfer-main"
-        for name in ("scripts/install.ps1", INSTALLER, PROGRAM):
+        for name in (INSTALLER, PROGRAM):
             (self.clone / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, self.clone / name)
 
@@ -59,9 +58,9 @@ class Laptop:
         self.path.append(str(python.parent))
         return python
 
-    def run(self, script: str | Path | None = None, **variables: str):
+    def run(self, script: Path | None = None, **variables: str):
         windows = {"OS": "Windows_NT", "LOCALAPPDATA": str(self.user), "PATH": os.pathsep.join(self.path)}
-        return run_powershell(script or self.clone / "scripts" / "install.ps1", **windows, **variables)
+        return run_powershell(script or self.clone / INSTALLER, **windows, **variables)
 
     def ran(self) -> list[str]:
         """The Python, the directory and the source of the installation."""
@@ -74,16 +73,13 @@ def laptop(tmp_path: Path) -> Laptop:
 
 
 @contextmanager
-def sharing(directory: Path, platform: str) -> Generator[str]:
+def registry(directory: Path) -> Generator[str]:
     directory.mkdir()
-    write_installers(directory, "3.14", platform)
-    (directory / "wheels.txt").write_text("a.whl\n")
-    pack_python(directory / "python.zip", "3.14")
-    with ShareServer(("127.0.0.1", 0), directory, "Python 3.14", lambda _: None, "/c0de") as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=directory)) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         try:
-            yield f"127.0.0.1:{server.server_port}/c0de"
+            yield f"127.0.0.1:{server.server_port}"
         finally:
             server.shutdown()
             thread.join()
@@ -118,7 +114,7 @@ def test_an_update_keeps_its_python_unless_another_is_named(laptop: Laptop):
 
 def test_a_downloaded_python_is_used_only_with_its_hash_and_unless_declined(laptop: Laptop, tmp_path: Path):
     script = laptop.clone / INSTALLER
-    with sharing(tmp_path / "registry", "") as address:
+    with registry(tmp_path / "registry") as address:
         pack_python(archive := tmp_path / "registry" / "python.zip", "3.13")
         script.write_text(re.sub(r"https://api\.nuget[^']+", f"http://{address}/python.zip", script.read_text()))
         refused = laptop.run()
@@ -149,27 +145,3 @@ def test_the_script_of_a_release_installs_the_wheel_beside_it(laptop: Laptop):
     wheel.touch()
     assert laptop.run(script).returncode == 0
     assert laptop.ran()[2] == str(with_kernels)
-
-
-def test_the_line_of_share_brings_python_and_leaves_the_terminal_as_it_was(laptop: Laptop, tmp_path: Path):
-    laptop.add_python("another version", "3.13")
-    with sharing(tmp_path / "shared", "win-amd64") as address:
-        done = laptop.run(install_command(address, "powershell") + '\n"open: $ErrorActionPreference$app"')
-
-    assert laptop.ran() == [str(laptop.app / "python-3.14" / "python.exe"), str(laptop.app), f"http://{address}"]
-    assert done.stdout.endswith("open: Continue\n")
-
-
-def test_the_folder_of_share_installs_too(laptop: Laptop):
-    with sharing(stick := laptop.user / "stick", "win-amd64"):
-        assert laptop.run(stick / "install.ps1").returncode == 0
-
-    assert laptop.ran()[2] == str(stick)
-
-
-def test_packages_of_another_system_are_refused_in_a_sentence(laptop: Laptop, tmp_path: Path):
-    with sharing(tmp_path / "shared", "linux-x86_64") as address:
-        done = laptop.run(install_command(address, "powershell"))
-
-    assert "packages for linux-x86_64. The two have different systems" in done.stdout
-    assert not laptop.app.exists()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import uuid
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.cli.share.command import write_installers
+from meshinfer.system.kit.contents import kit_in
 from meshinfer.system.portable_python import python_files
 from meshinfer.system.windows.installation import Installation, add_to_user_path, path_with
 
@@ -46,13 +47,6 @@ def test_a_long_path_with_variables_keeps_its_text_and_type():
             winreg.DeleteKey(winreg.HKEY_CURRENT_USER, name)
 
 
-def test_the_installers_name_the_shared_python_and_suit_their_shells(tmp_path: Path):
-    write_installers(tmp_path, "3.14", "win-amd64")
-
-    assert "$SharedPlatform = '3.14', 'win-amd64'" in (tmp_path / "install.ps1").read_text(encoding="ascii")
-    assert b"\nbuilt_for=3.14\n" in (tmp_path / "install.sh").read_bytes()
-
-
 def test_python_is_passed_on_with_the_cpp_runtime_and_without_the_users_packages(tmp_path: Path):
     wanted = {"python.exe", "python313.dll", "DLLs/_ssl.pyd", "Lib/venv/__init__.py"}
     own = {"Lib/site-packages/secret.py", "Lib/__pycache__/os.pyc", "Scripts/pip.exe", "notes.txt"}
@@ -71,29 +65,34 @@ def test_the_installer_keeps_the_files_of_the_user(tmp_path: Path, is_ours: bool
         file.parent.mkdir(exist_ok=True)
         file.touch()
     with pytest.raises(SystemExit) as ended:  # at the latest because the source is empty
-        Installation(tmp_path).install(str(tmp_path), tmp_path)
+        Installation(tmp_path).install(tmp_path, tmp_path)
     assert ("did not make" in str(ended.value)) != is_ours
     assert all(file.exists() for file in notes)
 
 
 @pytest.mark.slow
 @pytest.mark.windows
-@pytest.mark.timeout(2400)  # pip takes minutes
+@pytest.mark.timeout(2400)
 def test_a_laptop_without_internet_and_python_gets_meshinfer(tmp_path: Path):
     stick, app = tmp_path / "stick", tmp_path / "O'Neil é"
-    subprocess.run([sys.executable, "-m", "meshinfer.cli", "share", "--to", stick], check=True)
-    with zipfile.ZipFile(stick / "python.zip") as archive:
-        archive.extractall(app)
+    subprocess.run([sys.executable, "-m", "meshinfer.cli", "share", "--to", stick, "--home", tmp_path], check=True)
+    paths = {file.role: stick / file.path for file in kit_in(stick).files}
+    with zipfile.ZipFile(paths["python"]) as archive:
+        archive.extractall(app / "python")
+    (scratch := app / "tmp").mkdir()
+    shutil.copy(stick / "kit.txt", scratch)
     # As install.ps1 runs it, except that the user's PATH stays as it is.
-    program = "import installation as it; it.add_to_user_path = bool; it.main()"
+    start = "import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.kit import installation as it; "
+    start += "it.add_to_user_path = bool; it.main()"
     environment = os.environ | {
         "LOCALAPPDATA": str(tmp_path),
         "MESHINFER_HOME": str(tmp_path / "home"),
         "PYTHONPATH": "",
     }
 
-    subprocess.run([app / "tools" / "python.exe", "-c", program, app, stick], cwd=stick, env=environment, check=True)
+    command = [app / "python" / "python.exe", "-I", "-c", start, paths["program"], app / "env", stick, scratch]
+    subprocess.run(command, env=environment, check=True)
 
     assert [file.name for file in (app / "bin").iterdir()] == ["meshinfer.exe"]
     engines = subprocess.check_output([app / "bin" / "meshinfer.exe", "engine", "list"], env=environment)
-    assert (b"built for" in engines) == any(stick.glob("wheels/llama_cpp_python-*"))
+    assert (b"built for" in engines) == ("llama" in paths)

@@ -66,7 +66,7 @@ def test_the_quick_tests_and_those_of_the_planner_need_no_llama_cpp() -> None:
 def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     assert tuple(SpecifierSet(project["requires-python"]).filter(f"3.{minor}" for minor in range(30))) == PYTHONS
-    for installer in ("scripts/_environment.sh", "meshinfer/cli/share/install.ps1"):
+    for installer in ("scripts/_environment.sh", "scripts/install.ps1"):
         assert f"version_info < (3, {int(PYTHONS[-1][2:]) + 1})" in (ROOT / installer).read_text(encoding="utf-8")
 
 

@@ -16,10 +16,7 @@ from meshinfer.api.errors import Forbidden
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.auth import is_loopback
 from meshinfer.config import Settings
-from meshinfer.transport.addresses import client_hosts, dialable_hosts, format_address
 from meshinfer.transport.invitation import format_invitation, inviting_addresses
-from meshinfer.transport.mesh_key import JoinCode
-from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
 
 
 class InvitationApi(Endpoints):
@@ -45,14 +42,12 @@ class InvitationApi(Endpoints):
         addresses = await trio.to_thread.run_sync(inviting_addresses, own_card.addresses if own_card else ())
         invitation = format_invitation(code, addresses)
         rows = await trio.to_thread.run_sync(qr_rows, f"meshinfer join {invitation}")
-        installs = await trio.to_thread.run_sync(_install_commands, code)
         answer = {
             "join_code": code,
             "command": f"meshinfer join {code}",
             "invitation": invitation,
             "addresses": addresses,
             "qr": rows,
-            "install_commands": installs,
         }
         return JSONResponse(answer, headers={"cache-control": "no-store"})
 
@@ -60,12 +55,3 @@ class InvitationApi(Endpoints):
 def qr_rows(text: str) -> list[str]:
     """The rows of a QR code, with `1` for dark."""
     return ["".join("1" if dark else "0" for dark in row) for row in segno.make_qr(text).matrix]
-
-
-def _install_commands(code: str) -> list[str]:
-    """Return the install commands that `meshinfer share` prints, one for each network of this machine."""
-    path = share_path(JoinCode(tuple(code.split("-"))))
-    hosts = client_hosts("::")[:1]
-    if not any(":" in host for host in hosts):  # `share` uses IPv6 only in a network without IPv4
-        hosts = dialable_hosts(("0.0.0.0",), include_loopback=False)  # noqa: S104 - lists addresses, and opens no port
-    return [install_command(format_address(host, SHARE_PORT) + path) for host in hosts]

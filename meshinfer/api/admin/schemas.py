@@ -381,5 +381,4 @@ class InvitationAnswer(TypedDict):
     command: str
     invitation: NotRequired[str]
     addresses: NotRequired[list[str]]
-    install_commands: NotRequired[list[str]]
     qr: list[str]

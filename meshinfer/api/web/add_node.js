@@ -45,7 +45,6 @@ export function AddNode({ atOnce }) {
         <details>
           <summary>Install it there without internet</summary>
           <p>Run <code>meshinfer share</code> on this node. Then type the line that it prints on the other laptop.</p>
-          ${invitation.install_commands?.map((line) => html`<${Code} language=${line.endsWith("iex") ? "powershell" : "sh"} text=${line} />`)}
         </details>
         <p role="status" class=${joined.length ? "notice good" : "waiting"}>
           ${joined.length ? `${listed(joined.map(nodeName))} joined.` : "Waiting for it to join …"}

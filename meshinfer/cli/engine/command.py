@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from meshinfer.base.display import without_login
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput
 from meshinfer.cli.engine.extras import INDEX_VARIABLE, await_announcement
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.output.terminal import Table, out, print_json, printable
@@ -67,7 +67,7 @@ def install(
     ] = False,
 ) -> None:
     """Install llama.cpp for this machine's GPU or CPU. A running agent uses it without a restart."""
-    from meshinfer.cli.engine.install import install_llama
+    from meshinfer.cli.engine.install import install_file, install_llama
     from meshinfer.cli.engine.kernels import provide_kernels
 
     if name.casefold() not in {LLAMA, "llama.cpp"}:
@@ -82,7 +82,7 @@ def install(
         )
     home = home_or_default(home)
     if wheel:
-        installed = _install_file(wheel)
+        installed = install_file(wheel)
     else:
         installed = install_llama(backend, index=index, compiles=compiles, home=home, may_compile=not prebuilt)
     provide_kernels(home, may_download=wheel is None)
@@ -134,19 +134,3 @@ def trust(
         out.print(
             printable(f"{model_id} may use {verdict.device.name} from its next load."), markup=False, soft_wrap=True
         )
-
-
-def _install_file(wheel: Path) -> LlamaBackend:
-    from meshinfer.cli.engine.install import install_requirements, install_wheel
-    from meshinfer.cli.engine.wheels import try_wheel, wheel_backend
-
-    wheel_backend(wheel)
-    install_requirements()
-    try:
-        try_wheel(wheel, needs_gpu=False)
-    except MeshinferError as error:
-        raise BadInput(
-            f"this build of llama.cpp does not run here: {error.what}",
-            do=error.do or "run `meshinfer engine install` when the internet can be reached",
-        ) from error
-    return install_wheel(wheel.absolute())

@@ -14,7 +14,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
-from meshinfer.base.errors import MeshinferError, PeerLost
+from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.units import format_wait
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine import wheels
@@ -206,6 +206,20 @@ def _working_backend(*, is_chosen: bool) -> LlamaBackend | None:
             )
             return None
     return backend
+
+
+def install_file(wheel: Path) -> LlamaBackend:
+    """Install the build in this wheel. Raises BadInput if it fails its trial."""
+    wheels.wheel_backend(wheel)
+    install_requirements()
+    try:
+        wheels.try_wheel(wheel, needs_gpu=False)
+    except MeshinferError as error:
+        raise BadInput(
+            f"this build of llama.cpp does not run here: {error.what}",
+            do=error.do or "run `meshinfer engine install` when the internet can be reached",
+        ) from error
+    return install_wheel(wheel.absolute())
 
 
 def install_requirements() -> None:

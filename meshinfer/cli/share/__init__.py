@@ -2,13 +2,11 @@
 
 | file | content |
 |---|---|
-| `wheels.py` | makes wheels of the installed packages: of meshinfer, and of all that it needs |
-| `install.sh`, `fetch.py` | run on the other laptop, with nothing but its Python |
-| `install.ps1` | the installer for Windows, which also installs from a clone or a release |
-| `server.py` | serves the wheels and installers, and a page with the install command |
-| `folder.py` | recognises the files of an earlier run |
-| `kit/` | kits, which equip a blank laptop of any system |
-| `command.py` | packs the files, then serves them or leaves them in a folder |
+| `command.py` | has a kit made, then serves it or leaves it in a folder |
+| `kit/` | makes kits, and holds their installers |
+| `server.py` | serves a kit, and a page with the install commands |
+| `wheels.py` | makes wheels of installed packages: of meshinfer, and of all that it needs |
+| `folder.py` | recognises the files that an earlier release wrote instead of a kit |
 
 Start with `command.py`.
 """

@@ -3,27 +3,20 @@
 from __future__ import annotations
 
 import errno
-import platform
-import sysconfig
-import tempfile
 from contextlib import suppress
 from functools import partial
-from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 from rich.text import Text
 
-from meshinfer.base.errors import BadInput, Refused
-from meshinfer.base.units import format_bytes
+from meshinfer.base.errors import BadInput
 from meshinfer.cli.agents.invitations import own_addresses, warn_of_wsl_nat
 from meshinfer.cli.options import ApiKeyOption, HomeOption, bounds, home_or_default
-from meshinfer.cli.output.terminal import Steps, err, out, printable
-from meshinfer.cli.share.folder import PLAIN_FILES, is_plain_share, not_ours, remove_plain_share
+from meshinfer.cli.output.terminal import err, out, printable
 from meshinfer.cli.shell_completion import known_models
-from meshinfer.system.programs import user_shell
-from meshinfer.transport.share_address import SHARE_PORT, install_command, share_path
+from meshinfer.system.files import temporary_directory
 
 if TYPE_CHECKING:
     from meshinfer.cli.share.server import ShareServer
@@ -34,7 +27,8 @@ if TYPE_CHECKING:
 
 _ALL_OF_IPV4 = "0.0.0.0"  # noqa: S104 - the program is public, and nothing else is served
 _KIT = "A kit"
-_FROM_FOLDER = {"sh": "sh install.sh", "powershell": "powershell -ExecutionPolicy Bypass -File install.ps1"}
+_PORT = 8000
+"""The default port, chosen to be easy to type on the other laptop."""
 
 
 def share(
@@ -55,7 +49,7 @@ def share(
     ] = "",
     port: Annotated[
         int, typer.Option("--port", metavar="PORT", **bounds(0, 65535), help="Port to serve at. 0: any free port.")
-    ] = SHARE_PORT,
+    ] = _PORT,
     home: HomeOption = None,
     systems: Annotated[
         list[str] | None,
@@ -112,42 +106,34 @@ def share(
     made a kit, or was installed from one, passes it on. Any other shares its own packages, which need the same system
     and processor and, except on Windows, the same version of Python.
     """
-    from meshinfer.cli.share.kit.sharing import KitOptions, provide_kit, uses_kit
+    from meshinfer.cli.share.kit.sharing import KitOptions, provide_kit, provide_repacked_kit, uses_full_kit
     from meshinfer.system.kit.contents import kept_kit
 
     place = home_or_default(home)
     options = KitOptions(_words(systems), _words(extras), models or (), kernels or (), has_join_code, yes)
-    if uses_kit(options, to, place):
-        kit = provide_kit(options, to, place, api_key)
-        if to is None:
-            _serve(kept_kit(place), kit, host, port, place)
+    with temporary_directory() as scratch:
+        if uses_full_kit(options, to, place):
+            directory, kit = kept_kit(place), provide_kit(options, to, place, api_key)
         else:
-            out.print(
-                printable(f"The kit is in {to}. Eject the stick before you pull it."), markup=False, soft_wrap=True
-            )
-            err.print(
-                "On each laptop, run `sh install.sh` in that folder, or on Windows double-click install.cmd.",
-                soft_wrap=True,
-            )
-    elif to is not None:
-        _prepare(to)
-        err.print("On the other laptop, in this folder:")
-        out.print(_FROM_FOLDER[user_shell()], soft_wrap=True)
-    else:
-        with tempfile.TemporaryDirectory(prefix="meshinfer-share-") as scratch:
-            _prepare(Path(scratch))
-            _serve(Path(scratch), None, host, port, place)
+            directory, kit = scratch, provide_repacked_kit(scratch, to)
+        if to is None:
+            _serve(directory, kit, host, port, place)
+            return
+    out.print(printable(f"The kit is in {to}. Eject the stick before you pull it."), markup=False, soft_wrap=True)
+    err.print(
+        "On each laptop, run `sh install.sh` in that folder, or on Windows double-click install.cmd.", soft_wrap=True
+    )
 
 
 def _words(values: list[str] | None) -> list[str]:
     return [word for value in values or () for word in value.casefold().replace(",", " ").split()]
 
 
-def _serve(directory: Path, kit: KitContents | None, host: str, port: int, home: Path) -> None:
+def _serve(directory: Path, kit: KitContents, host: str, port: int, home: Path) -> None:
     from meshinfer.cli.share.server import ShareServer
     from meshinfer.system.network.local_network import firewall_hint
     from meshinfer.transport.addresses import client_hosts, format_address
-    from meshinfer.transport.mesh_key import load_or_make
+    from meshinfer.transport.mesh_key import key_of, load_or_make
 
     has_only_ipv6 = any(":" in each for each in client_hosts("::")[:1])
     if host == _ALL_OF_IPV4 and has_only_ipv6:
@@ -155,9 +141,10 @@ def _serve(directory: Path, kit: KitContents | None, host: str, port: int, home:
     host = host or ("::" if has_only_ipv6 else _ALL_OF_IPV4)
     mesh = load_or_make(home)  # if the home has no join code, a temporary one is made for this run
     assert mesh.code is not None
-    path = share_path(mesh.code)
+    # The path is a secret that stays the same between runs. It cannot be the join code, because HTTP is not encrypted.
+    path = f"/{key_of(mesh.code.reveal()).mac(b'share path')[:5].hex()}"
     try:
-        server = ShareServer((host, port), directory, _python(), partial(_print_joined, home, mesh), path, kit)
+        server = ShareServer((host, port), directory, kit, path, partial(_print_joined, home, mesh))
     except OSError as error:
         in_use = error.errno == errno.EADDRINUSE
         raise BadInput(
@@ -169,10 +156,7 @@ def _serve(directory: Path, kit: KitContents | None, host: str, port: int, home:
         warn_of_wsl_nat()
         if not host.startswith("127.") and (blocked := firewall_hint(server.server_port, needs_discovery=False)):
             err.print(Text(f"{blocked}.", style="yellow"), soft_wrap=True)
-        if kit:
-            _show_checking(server, hosts)
-        else:
-            _show([each + path for each in hosts])
+        _show(server, hosts)
         with suppress(KeyboardInterrupt):
             server.serve_forever()
 
@@ -185,73 +169,7 @@ def _hosts_to_show(host: str) -> list[str]:
     return [each for each in found if not each.startswith("fe80:")] or ["127.0.0.1"]
 
 
-def _python() -> str:
-    return "Python " + ".".join(platform.python_version_tuple()[:2])
-
-
-def _prepare(directory: Path) -> None:
-    """Write the wheels, their list and the installers."""
-    from meshinfer.system.portable_python import pack_python
-
-    wheels = directory / "wheels"
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        if not is_plain_share(directory) and (taken := [name for name in PLAIN_FILES if (directory / name).exists()]):
-            raise not_ours(directory, taken[0])
-        remove_plain_share(directory)
-        # Write the installers first, because they mark the folder as ours if this run is interrupted.
-        write_installers(directory, _python().removeprefix("Python "), sysconfig.get_platform())
-        wheels.mkdir(exist_ok=True)
-        made = _pack(wheels)
-        pack_python(directory / "python.zip")
-    except OSError as error:
-        place = error.filename or directory
-        raise Refused(
-            f"cannot pack meshinfer into {directory}: {place}: {error.strerror}",
-            do="free some space" if error.errno == errno.ENOSPC else "install meshinfer again, or name another --to",
-        ) from error
-    (directory / "wheels.txt").write_bytes("".join(f"{wheel.name}\n" for wheel in made).encode())
-    size = format_bytes(sum(wheel.stat().st_size for wheel in made))
-    err.print(f"{size}, for {_python()} on {platform.system()} {platform.machine()}", style="dim")
-
-
-def write_installers(directory: Path, python_version: str, python_platform: str) -> None:
-    """Write the installers for all operating systems, so that an incompatible laptop gets an explanation."""
-    package = resources.files("meshinfer")
-    values = {"PYTHON_VERSION": python_version, "= '', '' #": f"= '{python_version}', '{python_platform}' #"}
-    for name in ("install.sh", "install.ps1"):
-        text = (package / "cli" / "share" / name).read_text(encoding="utf-8")
-        for blank, value in values.items():
-            text = text.replace(blank, value)
-        (directory / name).write_bytes(text.encode())  # write bytes, because sh cannot read CRLF line endings
-    for program in (package / "cli" / "share" / "fetch.py", package / "system" / "windows" / "installation.py"):
-        (directory / program.name).write_bytes(program.read_bytes())
-
-
-def _pack(wheels: Path) -> list[Path]:
-    from meshinfer.cli.share.wheels import needed, pack_all, pip_wheel
-
-    with Steps() as steps:
-        steps.tell("packing …")
-        packages = needed()
-        made = [pip_wheel(wheels)]
-        for wheel in pack_all([one for one in packages if one.name != "pip"], wheels):
-            made.append(wheel)
-            if err.can_redraw:
-                steps.tell(f"packing {len(made)} of {len(packages) + 1}: {wheel.name.partition('-')[0]} …")
-    return made
-
-
-def _show(addresses: list[str]) -> None:
-    terminal = "PowerShell" if user_shell() == "powershell" else "a terminal"
-    err.print(f"On the other laptop, in the same network, type this into {terminal}:")
-    for address in addresses:
-        out.print(install_command(address), soft_wrap=True)
-    out.file.flush()
-    err.print(Text("or open the address in its browser and copy the line. Ctrl-C ends this.", style="dim"))
-
-
-def _show_checking(server: ShareServer, hosts: list[str]) -> None:
+def _show(server: ShareServer, hosts: list[str]) -> None:
     for host in hosts:
         for terminal, command in server.commands(host).items():
             err.print(

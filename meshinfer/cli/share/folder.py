@@ -1,11 +1,9 @@
-"""Recognises the files that `meshinfer share` wrote earlier without a kit, so that no user's file is replaced."""
+"""Recognises what `meshinfer share --to` wrote without a kit in releases up to 0.9.0, so that a kit can replace it."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-
-from meshinfer.base.errors import Refused
 
 PLAIN_FILES = ("wheels", "wheels.txt", "install.sh", "install.ps1", "fetch.py", "installation.py", "python.zip")
 
@@ -29,10 +27,3 @@ def remove_plain_share(directory: Path) -> None:
     # Keep install.sh until it is overwritten, because it identifies the folder as written by `meshinfer share`.
     for name in set(PLAIN_FILES) - {"wheels", "install.sh"}:
         (directory / name).unlink(missing_ok=True)
-
-
-def not_ours(directory: Path, name: str) -> Refused:
-    return Refused(
-        f"{directory / name} exists, and meshinfer did not make it",
-        do=f"name a new folder with --to, such as {directory / 'meshinfer'}",
-    )

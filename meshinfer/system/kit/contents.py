@@ -3,6 +3,7 @@
 `kit.txt` has one record on each line, so that the shell scripts can read it:
 
     kit FORMAT BUILD
+    repacked PYTHON                        only in a kit of one laptop's installed packages
     extra NAME
     file SHA256 SIZE ROLE SYSTEMS PATH
     lack SYSTEM TEXT
@@ -50,12 +51,22 @@ class KitFile:
     role: KitRole
     systems: tuple[str, ...]
 
+    @classmethod
+    def of(cls, path: Path, directory: Path, role: KitRole, systems: Sequence[str]) -> KitFile:
+        """The record of a file in the kit's `directory`."""
+        return cls(path.relative_to(directory).as_posix(), path.stat().st_size, file_sha256(path), role, tuple(systems))
+
     def is_in(self, directory: Path) -> bool:
         """Whether the folder has this file, intact."""
-        with suppress(OSError), (directory / self.path).open("rb") as file:
-            is_whole = os.fstat(file.fileno()).st_size == self.size_bytes
-            return is_whole and hashlib.file_digest(file, "sha256").hexdigest() == self.sha256
+        path = directory / self.path
+        with suppress(OSError):
+            return path.stat().st_size == self.size_bytes and file_sha256(path) == self.sha256
         return False
+
+
+def file_sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,19 +77,21 @@ class KitContents:
     extras: tuple[str, ...] = ()
     lacks: tuple[tuple[str, str], ...] = ()
     """Pairs of a system and a warning, which names what that system lacks and the remedy."""
+    repacked_for: str = ""
+    """If the wheels are one laptop's installed packages: the minor version of Python that they need, such as `3.11`."""
 
     @property
     def systems(self) -> list[str]:
-        return [system for file in self.files if file.role == "python" for system in file.systems]
+        return [system for file in self.files if file.role == "program" for system in file.systems]
 
     def only(self, systems: Collection[str], *, has_cuda: bool) -> KitContents:
         """The part of this kit that these systems need."""
         files = (replace(file, systems=tuple(each for each in file.systems if each in systems)) for file in self.files)
-        return KitContents(
-            self.build,
-            tuple(file for file in files if file.systems and (has_cuda or file.role != CUDA)),
-            tuple(name for name in self.extras if has_cuda or name != CUDA),
-            tuple(lack for lack in self.lacks if lack[0] in systems),
+        return replace(
+            self,
+            files=tuple(file for file in files if file.systems and (has_cuda or file.role != CUDA)),
+            extras=tuple(name for name in self.extras if has_cuda or name != CUDA),
+            lacks=tuple(lack for lack in self.lacks if lack[0] in systems),
         )
 
     def missing_bytes(self, directory: Path) -> int:
@@ -87,7 +100,8 @@ class KitContents:
         return sum(size for size, path in paths if not (path.is_file() and path.stat().st_size == size))
 
     def encode(self) -> bytes:
-        lines = [f"kit {_FORMAT} {self.build}", *(f"extra {name}" for name in self.extras)]
+        lines = [f"kit {_FORMAT} {self.build}", *[f"repacked {self.repacked_for}"] * bool(self.repacked_for)]
+        lines += [f"extra {name}" for name in self.extras]
         lines += [f"file {f.sha256} {f.size_bytes} {f.role} {','.join(f.systems)} {f.path}" for f in self.files]
         lines += [f"lack {system} {' '.join(text.split())}" for system, text in self.lacks]
         text = "".join(f"{line}\n" for line in lines).encode()
@@ -105,7 +119,9 @@ class KitContents:
                 raise BadInput(f"a later release of meshinfer has written {where}", do="install from that kit first")
             files = tuple(_parse_file(*fields) for kind, *fields in records if kind == "file")
             extras = tuple(fields[0] for kind, *fields in records if kind == "extra")
-            return cls(build, files, extras, tuple((each[1], each[2]) for each in records if each[0] == "lack"))
+            lacks = tuple((fields[0], fields[1]) for kind, *fields in records if kind == "lack")
+            repacked_for = "".join(fields[0] for kind, *fields in records if kind == "repacked")
+            return cls(build, files, extras, lacks, repacked_for)
         except (ValueError, IndexError, TypeError) as error:
             raise _damaged(where) from error
 

@@ -1,4 +1,4 @@
-"""Installs meshinfer from a kit. The kit's scripts unpack its Python, and run `main` from meshinfer's wheel.
+"""Installs meshinfer from a kit. The kit's scripts unpack or find a Python, and run `main` from meshinfer's wheel.
 
     ENVIRONMENT.new    is built and tried first, so a failure leaves the installed release as it is
     ENVIRONMENT        is then replaced by two renames. Its path never changes, because services record it
@@ -56,7 +56,8 @@ def this_system() -> str:
 def _install(environment: Path, source: KitSource, scratch: Path, options: Sequence[str]) -> None:
     """Install meshinfer from the kit `source` into the virtual environment `environment`.
 
-    `scratch` holds `kit.txt`, which the install script has verified, and the files that the script has fetched.
+    `scratch` holds `kit.txt`, which the install script has verified, and the files that the script has fetched. It
+    lies beside the Pythons that kits have unpacked.
     """
     contents, system = KitContents.decode((scratch / LISTING).read_bytes(), f"{source.place}/{LISTING}"), this_system()
     new, old = (environment.with_name(environment.name + suffix) for suffix in (".new", ".old"))
@@ -82,7 +83,7 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
     say(f"Installing meshinfer {contents.build} in {environment}")
     earlier_python = _python_of(environment)
     try:
-        _build(new, environment, _fitting(files, scratch))
+        _build(new, environment, _fitting(files, scratch, is_repacked=bool(contents.repacked_for)))
         _keep_cuda_build(environment, new)
         if _run_setup(new, "engines", source.place, scratch, environment):
             raise Refused("the new installation does not work (see above), so nothing was changed")
@@ -93,8 +94,9 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
     finally:
         shutil.rmtree(new, ignore_errors=True)
     # The earlier Python stays until the next update, because an agent may still run on it.
-    for python in Path(sys.base_prefix).parent.glob("python-*"):
-        if re.fullmatch(r"python-[0-9a-f]{12}", python.name) and python not in (Path(sys.base_prefix), earlier_python):
+    in_use = {each.resolve() for each in (Path(sys.base_prefix), earlier_python) if each}
+    for python in scratch.parent.glob("python-*"):
+        if re.fullmatch(r"python-[0-9a-f]{12}", python.name) and python.resolve() not in in_use:
             shutil.rmtree(python, ignore_errors=True)
     sys.exit(_run_setup(environment, "home", source.place, scratch, _provide_command(environment), *options))
 
@@ -123,7 +125,7 @@ def _program(environment: Path, name: str) -> Path:
     return Path(_paths(environment)["scripts"], name + ".exe" * _IS_WINDOWS)
 
 
-def _fitting(files: Sequence[KitFile], scratch: Path) -> list[Path]:
+def _fitting(files: Sequence[KitFile], scratch: Path, *, is_repacked: bool) -> list[Path]:
     """The best wheel of each package for this laptop. MLX has one for each release of macOS."""
     wheels = [scratch / file.path for file in files if file.role in ("program", "package")]
     sys.path += [str(wheel) for wheel in wheels if wheel.name.startswith(("installer-", "packaging-"))]
@@ -138,7 +140,9 @@ def _fitting(files: Sequence[KitFile], scratch: Path) -> list[Path]:
     if unfit := [name for name, ranked in by_package.items() if not ranked]:
         raise Refused(
             f"this system ({platform.platform()}) is too old for {', '.join(unfit)}",
-            do="meshinfer needs macOS 14, Debian 12, Ubuntu 22.04, or a later system",
+            do="update it, or share from a laptop whose system is as old"
+            if is_repacked
+            else "meshinfer needs macOS 14, Debian 12, Ubuntu 22.04, or a later system",
         )
     return [min(ranked)[1] for ranked in by_package.values()]
 

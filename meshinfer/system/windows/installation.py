@@ -1,6 +1,6 @@
-"""Installs meshinfer for this user. `cli/share/install.ps1` runs this file with a bare Python interpreter.
+"""Installs meshinfer for this user. `scripts/install.ps1` runs this file with a bare Python interpreter.
 
-installation.py DIRECTORY SOURCE, where SOURCE is a clone, a wheel, or the folder or address of `meshinfer share`.
+installation.py DIRECTORY SOURCE, where SOURCE is a clone or a wheel.
 
     DIRECTORY/env   the virtual environment. It has a copy of meshinfer, so SOURCE may be deleted.
     DIRECTORY/bin   holds only `meshinfer.exe`, and is added to the PATH
@@ -20,14 +20,12 @@ import zipfile
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from urllib import request
 
 STILL_IN_USE = 3
 """The exit code with which `meshinfer.cli.updating` refuses an update."""
 
 _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
 _CPP_RUNTIME = ("msvcp140.dll", "vcomp140.dll")
-_HAS_LLAMA = "from meshinfer.models.formats.extras import *; raise SystemExit(LLAMA not in installed_extras())"
 _UPDATING = "meshinfer.cli.updating"
 _OLD_IMPORTS = "from meshinfer.cli import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
 _OLD_STEPS = {
@@ -57,25 +55,17 @@ class Installation:
         self._python = self._environment / "Scripts" / "python.exe"
         self._command = directory / "bin" / "meshinfer.exe"
 
-    def install(self, source: str, scratch: Path) -> None:
-        is_shared = source.startswith(("http://", "https://")) or Path(source, "wheels.txt").exists()
-        if is_shared:
-            _fetch_shared(source, scratch)
-            # PIP_FIND_LINKS gets a URL, not a path, because pip splits its value at spaces.
-            os.environ.update(PIP_NO_INDEX="1", PIP_FIND_LINKS=scratch.as_uri(), PIP_NO_CACHE_DIR="1")
+    def install(self, source: Path, scratch: Path) -> None:
         with self._agent_stopped():
             self._make_environment()
             say(f"Installing meshinfer and what it needs in {self._environment}")
-            self._install_packages(next(scratch.glob("meshinfer-*.whl"), Path(source)), scratch)
-            self._provide_cpp_runtime(may_download=not is_shared)
+            self._install_packages(source, scratch)
+            self._provide_cpp_runtime()
             if not _succeeds(self._python, "-P", "-c", "import meshinfer.transport.libp2p"):
                 sys.exit("A library does not load (see above).")
             self._copy_command()
             self._restore_extras()
-            if is_shared:
-                self._install_shared_llama(scratch)
-            else:
-                self._install_engines()
+            self._install_engines()
         self._finish()
 
     def replace(self, rename: Callable[[], None]) -> None:
@@ -164,7 +154,7 @@ class Installation:
         if not _succeeds(self._python, "-I", root / program, project):
             sys.exit(1)
 
-    def _provide_cpp_runtime(self, *, may_download: bool) -> None:
+    def _provide_cpp_runtime(self) -> None:
         """Install Microsoft's C++ runtime for the engines if it is missing, or tell the user how to.
 
         On most machines, another program has already installed the runtime.
@@ -173,9 +163,8 @@ class Installation:
         if all(any((place / name).exists() for place in places) for name in _CPP_RUNTIME):
             return
         winget = ["winget", "install", "--exact", "--id", "Microsoft.VCRedist.2015+.x64", "--source", "winget"]
-        if may_download:
-            say("Installing Microsoft's Visual C++ runtime. Windows asks for an administrator's consent.")
-        if not (may_download and _succeeds(*winget)):
+        say("Installing Microsoft's Visual C++ runtime. Windows asks for an administrator's consent.")
+        if not _succeeds(*winget):
             say("This laptop computes only after an administrator has installed the Visual C++ runtime:")
             say("    https://aka.ms/vs/17/release/vc_redist.x64.exe")
 
@@ -194,18 +183,6 @@ class Installation:
         if not _succeeds(self._command, "engine", "install", "--prebuilt"):
             say("Going on without llama.cpp, so models are slow here. `meshinfer engine install` adds it later.")
 
-    def _install_shared_llama(self, scratch: Path) -> None:
-        """Install the llama.cpp wheel that another laptop shares, unless llama.cpp is installed already.
-
-        An existing build is preferred, because the shared one may be for another GPU or processor.
-        """
-        wheel = next(scratch.glob("llama_cpp_python-*.whl"), None)
-        if _succeeds(self._python, "-P", "-c", _HAS_LLAMA):
-            _succeeds(*self._step("kernels"))
-            return
-        if wheel is None or not _succeeds(self._command, "engine", "install", "--wheel", wheel):
-            say("Going on without llama.cpp, so models are slow here. `meshinfer engine install` adds it later.")
-
     def _finish(self) -> None:
         if not _succeeds(self._command, "version"):
             sys.exit(f"{self._command} does not run. A virus scanner or a policy may block it.")
@@ -219,14 +196,6 @@ class Installation:
         say(
             "To join another laptop's mesh first, with the code that `meshinfer invite` shows there:   meshinfer join CODE"
         )
-
-
-def _fetch_shared(source: str, scratch: Path) -> None:
-    url = source if source.startswith(("http://", "https://")) else Path(source).resolve().as_uri()
-    with request.build_opener(request.ProxyHandler({})).open(f"{url}/fetch.py") as program:
-        (scratch / "fetch.py").write_bytes(program.read())
-    if not _succeeds(sys.executable, "-I", scratch / "fetch.py", url, scratch, "{}.{}".format(*sys.version_info)):
-        sys.exit(1)
 
 
 def path_with(path: str, directory: str) -> str:
@@ -274,7 +243,7 @@ def main() -> None:
     sys.stdout.reconfigure(errors="replace")  # pyright: ignore[reportAttributeAccessIssue]
     try:
         with tempfile.TemporaryDirectory(prefix="meshinfer-", ignore_cleanup_errors=True) as scratch:
-            Installation(Path(directory).absolute()).install(source, Path(scratch))
+            Installation(Path(directory).absolute()).install(Path(source), Path(scratch))
     except (OSError, KeyError, zipfile.BadZipFile) as error:
         # KeyError and BadZipFile mean a damaged wheel, or the wheel of an older release.
         sys.exit(f"meshinfer cannot be installed: {error}")

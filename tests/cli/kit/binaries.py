@@ -54,7 +54,7 @@ def check_system(kit: Path, system: str) -> None:
 
 def _check_requirements(wheels: list[Path], markers: dict[str, str]) -> None:
     by_name = {parse_wheel_filename(each.name)[0]: each for each in wheels}
-    waiting, seen = [("meshinfer", ""), ("pip", ""), ("installer", "")], set()
+    waiting, seen = [("meshinfer", ""), ("pip", "")], set()
     while waiting:
         seen.add(wanted := waiting.pop())
         with zipfile.ZipFile(by_name[wanted[0]]) as wheel:

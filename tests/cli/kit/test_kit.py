@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import html
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -25,7 +27,6 @@ from meshinfer.base import build
 from meshinfer.base.errors import BadInput, PeerLost, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
-from meshinfer.cli.share.command import write_installers
 from meshinfer.cli.share.kit import making, setup_home, sharing
 from meshinfer.cli.share.kit.models import extras_for, model_warnings
 from meshinfer.cli.share.kit.systems import LINUX, MACOS, SYSTEMS, WINDOWS
@@ -41,7 +42,6 @@ from meshinfer.system.kit import installation
 from meshinfer.system.kit.contents import JOIN_CODE, KitContents, KitFile, KitSource, kept_kit, kit_in, publish_kit
 from meshinfer.system.native.llama_kernels import library_name
 from meshinfer.transport import mesh_key
-from meshinfer.transport.share_address import install_command
 from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
 from tests.cli.powershell import POWERSHELL, run_powershell
 from tests.outside_tools import required_program
@@ -109,7 +109,7 @@ def all_bytes(directory: Path) -> bytes:
 
 @contextmanager
 def serving(directory: Path) -> Generator[ShareServer]:
-    with ShareServer(("127.0.0.1", 0), directory, "", lambda _: None, "/c0de", kit_in(directory)) as server:
+    with ShareServer(("127.0.0.1", 0), directory, kit_in(directory), "/c0de", lambda _: None) as server:
         threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
         yield server
         server.shutdown()
@@ -245,9 +245,12 @@ def test_a_kit_replaces_no_file_of_the_user(home: Path, stick: Path, name: str):
     assert all_bytes(stick) == b"mine"
 
 
-def test_a_kit_replaces_a_plain_share(home: Path, stick: Path):
-    stick.mkdir()
-    write_installers(stick, "3.11", "linux-x86_64")
+def test_a_kit_replaces_the_plain_share_of_an_earlier_release(home: Path, stick: Path):
+    (stick / "wheels").mkdir(parents=True)
+    (stick / "install.sh").write_bytes(b"# `meshinfer share` made this file.\n")
+    (stick / "wheels.txt").write_bytes(b"a.whl\n")
+    for name in ("wheels/a.whl", "install.ps1", "fetch.py", "installation.py"):
+        (stick / name).touch()
     run(home, "share", "--to", stick, "--for", "mac")
     assert {each.name for each in stick.iterdir()} == {*making.SCRIPTS, "kit.txt", "software"}
 
@@ -287,7 +290,14 @@ def test_a_damaged_kept_kit_is_named_and_not_passed_on(home: Path, stick: Path):
 
 def test_the_kit_of_another_build_is_not_passed_on(home: Path):
     publish_kit(replace(kit_in(kept_kit(home)), build="0.1.0+0000000"), kept_kit(home))
-    assert not sharing.uses_kit(sharing.KitOptions(), None, home)
+    assert not sharing.uses_full_kit(sharing.KitOptions(), None, home)
+
+
+def test_a_full_kit_replaces_a_repacked_one_and_never_the_reverse(home: Path, stick: Path, tmp_path: Path):
+    publish_kit(replace(write_kit(stick, ("linux",)), repacked_for="3.11"), stick)
+    run(home, "share", "--to", stick)
+    assert (kit_in(stick).systems, kit_in(stick).repacked_for) == ([*SYSTEMS], "")
+    assert sharing.uses_full_kit(sharing.KitOptions(), stick, tmp_path / "home without a kit")
 
 
 def test_an_export_gets_a_folder_of_its_own_beside_other_files(home: Path, stick: Path):
@@ -417,7 +427,7 @@ def test_an_update_keeps_the_cuda_build_of_the_same_mlx(tmp_path: Path, installe
 
 
 def break_kit(stick: Path, fault: str, system: str) -> None:
-    write_kit(stick, tuple(each for each in SYSTEMS if each != system or fault != "system"))
+    contents = write_kit(stick, tuple(each for each in SYSTEMS if each != system or fault != "system"))
     python, listing = stick / "software" / f"python-{system}.tar.gz", stick / "kit.txt"
     if fault == "python":
         python.write_bytes(b"damaged")
@@ -425,18 +435,20 @@ def break_kit(stick: Path, fault: str, system: str) -> None:
         python.unlink()
     elif fault == "list":
         listing.write_bytes(listing.read_bytes().partition(b"\n")[2])
+    elif fault == "version":
+        publish_kit(replace(contents, repacked_for="3.99"), stick)
 
 
 FAULTS = {"system": "This kit has nothing for", "python": ".tar.gz is damaged", "missing": ".tar.gz is missing", "list": "kit.txt is damaged"}  # fmt: skip
 
 
 @pytest.mark.posix("a shell script")
-@pytest.mark.parametrize("fault", FAULTS)
-def test_the_shell_script_names_a_fault_and_installs_nothing(stick: Path, tmp_path: Path, fault: str):
+@pytest.mark.parametrize(("fault", "text"), [*FAULTS.items(), ("version", "`uv python install 3.99`")])
+def test_the_shell_script_names_a_fault_and_installs_nothing(stick: Path, tmp_path: Path, fault: str, text: str):
     break_kit(stick, fault, installation.this_system())
     variables = {"HOME": str(tmp_path / "user"), "PATH": f"{os.defpath}:/usr/sbin"}
     done = subprocess.run(["sh", stick / "install.sh"], env=variables, capture_output=True, text=True, check=False)
-    assert (done.returncode, FAULTS[fault] in done.stderr) == (1, True), done.stderr
+    assert (done.returncode, text in done.stderr) == (1, True), done.stderr
     assert all_bytes(tmp_path / "user") == b""
 
 
@@ -448,6 +460,28 @@ def test_the_powershell_script_names_a_fault_and_installs_nothing(stick: Path, t
     done = run_powershell(stick / "install.ps1", OS="Windows_NT", LOCALAPPDATA=str(tmp_path / "user"))
     assert (done.returncode, FAULTS[fault] in done.stdout) == (1, True), done.stdout + done.stderr
     assert all_bytes(tmp_path / "user") == b""
+
+
+def test_the_address_is_a_page_for_browsers_and_an_installer_for_the_terminal(stick: Path):
+    write_kit(stick, ("linux",))
+    with serving(stick) as server, httpx.Client(trust_env=False) as client:
+        address = f"127.0.0.1:{server.server_port}"
+        statuses = [
+            client.request(method, f"http://{address}{path}/kit.txt").status_code
+            for path in ("/c0de", "", "/c0d")
+            for method in ("GET", "HEAD")
+        ]
+        page = client.get(f"http://{address}/c0de", headers={"accept": "text/html"}).text
+        scripts = [
+            client.get(f"http://{address}/c0de", headers={"host": "a'; reboot '", "user-agent": each}).text
+            for each in ("curl", "Mozilla/5.0 WindowsPowerShell/5.1")
+        ]
+        with pytest.raises(OSError, check=lambda error: error.errno == errno.EADDRINUSE):
+            ShareServer(("127.0.0.1", server.server_port), stick, server.kit, "/c0de", lambda _: None)
+    assert statuses == [200, 200, 403, 403, 403, 403]
+    assert re.findall(r"<pre>(.*)</pre>", html.unescape(page)) == [server.commands(address)["a terminal on Linux"]]
+    assert scripts[0].startswith("kit_address='http://areboot/c0de' ")
+    assert scripts[1].startswith("& {\n$KitAddress, $KitDigest = 'http://areboot/c0de', ")
 
 
 @pytest.mark.posix("the lines for Linux and macOS")
@@ -467,10 +501,7 @@ def test_a_printed_line_runs_only_the_script_whose_digest_it_has(stick: Path, te
     with serving(stick) as server:
         address = f"127.0.0.1:{server.server_port}"
         line = next(line for title, line in server.commands(address).items() if terminal in title)
-        old_line = install_command(f"{address}/c0de", "powershell" if terminal == "Windows" else "sh")
-        assert {typed(each).stdout for each in (line, old_line)} == {
-            f"ran {hashlib.sha256(kit.encode()).hexdigest()}\n"
-        }
+        assert typed(line).stdout == f"ran {hashlib.sha256(kit.encode()).hexdigest()}\n"
         for name in ("install.sh", "install.ps1"):
             (stick / name).write_bytes(b"echo ran\n")
         refused = typed(line)

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs meshinfer from this kit on Linux or macOS, without the internet and without root. Running it again updates it.
-# This script only unpacks the kit's Python; meshinfer/system/kit/installation.py does the rest.
+# This script only provides a Python; meshinfer/system/kit/installation.py does the rest.
 #   sh install.sh [--no-models] [--no-keep] [--downgrade]
 set -eu
 # A laptop that serves the kit writes kit_address and kit_digest, the SHA-256 of kit.txt, before this script.
@@ -52,17 +52,8 @@ find_file() {
     fail "This kit has nothing for $title. A laptop with internet adds it: meshinfer share --for $system --to FOLDER"
 }
 
-main() {
-    identify
-    pythons=$data/meshinfer-python
-    mkdir -p "$pythons" || fail "$data cannot be written."
-    find "$pythons" -maxdepth 1 -name 'tmp.*' -mtime +0 -exec rm -rf {} + # left by a killed installer
-    scratch=$(mktemp -d "$pythons/tmp.XXXXXX") || fail "The disk of $data is full. Free some space, and run this again."
-    trap 'rm -rf "$scratch"' EXIT
-    trap 'exit 130' INT TERM HUP
-    fetch kit.txt "${kit_digest:-}"
-    [ "end $(sed '$d' "$scratch/kit.txt" | digest_of)" = "$(tail -n 1 "$scratch/kit.txt")" ] || fail "$kit/kit.txt is damaged. $again"
-
+# Sets `python` to the kit's.
+unpack_python() {
     find_file python
     folder=$pythons/python-$(printf %.12s "$digest")
     python=$folder/bin/python3
@@ -76,11 +67,41 @@ main() {
         rm -rf "$folder"
         mv "$scratch/python" "$folder"
     fi
+}
+
+# Sets `python` to this laptop's CPython of the minor version $1. MLX has no wheels for an Intel Python on macOS.
+find_python() {
+    for python in "${MESHINFER_PYTHON:-}" "python$1" python3 "/opt/homebrew/bin/python$1" \
+        "/Library/Frameworks/Python.framework/Versions/$1/bin/python3" "$(uv python find --offline "$1" 2>/dev/null || :)" \
+        "${PYENV_ROOT:-$HOME/.pyenv}/versions/$1".*/bin/python3 "$data/meshinfer-app/bin/python"; do
+        "$python" -I -c 'import platform, ssl, sys, sysconfig, venv
+sys.exit("%d.%d" % sys.version_info[:2] != sys.argv[1] or sys.implementation.name != "cpython"
+         or bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
+         or (sys.platform, platform.machine()) == ("darwin", "x86_64"))' "$1" 2>/dev/null && return
+    done
+    fail "The other laptop's packages need Python $1, which this laptop does not have for its processor.
+Install it, for example with \`uv python install $1\`, and run this again."
+}
+
+main() {
+    identify
+    pythons=$data/meshinfer-python
+    mkdir -p "$pythons" || fail "$data cannot be written."
+    find "$pythons" -maxdepth 1 -name 'tmp.*' -mtime +0 -exec rm -rf {} + # left by a killed installer
+    scratch=$(mktemp -d "$pythons/tmp.XXXXXX") || fail "The disk of $data is full. Free some space, and run this again."
+    trap 'rm -rf "$scratch"' EXIT
+    trap 'exit 130' INT TERM HUP
+    fetch kit.txt "${kit_digest:-}"
+    [ "end $(sed '$d' "$scratch/kit.txt" | digest_of)" = "$(tail -n 1 "$scratch/kit.txt")" ] || fail "$kit/kit.txt is damaged. $again"
 
     find_file program
     fetch "$path" "$digest"
+    wheel=$scratch/$path
+    version=$(sed -n 's/^repacked //p' "$scratch/kit.txt")
+    if [ -n "$version" ]; then find_python "$version"; else unpack_python; fi
     start='import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.kit.installation import main; main()'
-    "$python" -I -c "$start" "$scratch/$path" "$data/meshinfer-app" "$kit" "$scratch" "$@"
+    # With -S, the packages of this laptop's Python cannot hide the kit's.
+    "$python" -I -S -c "$start" "$wheel" "$data/meshinfer-app" "$kit" "$scratch" "$@"
 }
 
 # One last line, so that nothing runs if the connection breaks before, and the shell reads no more from a removed stick.

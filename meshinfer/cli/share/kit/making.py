@@ -30,12 +30,20 @@ from meshinfer.cli.share.kit import pythons
 from meshinfer.cli.share.kit.packages import LLAMA_CUDA_FOLDER, KitDownload, llama_wheel, provide_tools, resolve
 from meshinfer.cli.share.kit.systems import MACOS, WINDOWS, KitSystem
 from meshinfer.cli.share.wheels import pack
-from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, LLAMA_VERSION
-from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.models.progress import Progress
 from meshinfer.models.sources.http_download import download_one, open_client
 from meshinfer.system.files import move, remove, temporary_directory
-from meshinfer.system.kit.contents import CUDA, SOFTWARE, KitContents, KitFile, KitRole, kit_in, publish_kit
+from meshinfer.system.kit.contents import (
+    CUDA,
+    SOFTWARE,
+    KitContents,
+    KitFile,
+    KitRole,
+    file_sha256,
+    kit_in,
+    publish_kit,
+)
 from meshinfer.system.kit.installation import this_system
 from meshinfer.system.native.kernel_compiler import CROSS_COMPILERS
 from meshinfer.system.processes import module_command, run_tool
@@ -151,7 +159,7 @@ def make_kit(plan: KitPlan, directory: Path, release_wheels: Sequence[Path] = ()
         if not (path in known and known[path].is_in(directory))
     }
     downloads = {each for lists in (plan.downloads, conda) for found in lists.values() for each in found}
-    digests = _download_all(downloads, software)
+    _download_all(downloads, software)
     with Steps() as steps, temporary_directory(parent=software) as scratch:
         for system in plan.systems:
             if system in conda:
@@ -169,39 +177,32 @@ def make_kit(plan: KitPlan, directory: Path, release_wheels: Sequence[Path] = ()
         steps.stop()
         kernels, lacks = _kernels(plan, software, release_wheels, scratch / "kernels")
         steps.tell("packing meshinfer …")
-        program = _published(pack(metadata.distribution("meshinfer"), scratch, kernels), software / "wheels")
+        program = add_wheel(pack(metadata.distribution("meshinfer"), scratch, kernels), software / "wheels")
     names = [system.name for system in plan.systems]
     users[program, "program"] = names
-    for name in SCRIPTS:
-        content = Path(__file__).with_name(name).read_bytes()
-        # cmd.exe and older Notepads need CRLF, which sh cannot read.
-        (directory / name).write_bytes(content if name.endswith(".sh") else content.replace(b"\n", b"\r\n"))
-        users[directory / name, "script"] = names
-    files = tuple(
-        KitFile(
-            path.relative_to(directory).as_posix(),
-            path.stat().st_size,
-            digests.get(path) or _sha256(path),
-            role,
-            tuple(systems),
-        )
-        for (path, role), systems in users.items()
-    )
+    for script in write_scripts(directory):
+        users[script, "script"] = names
+    files = tuple(KitFile.of(path, directory, role, systems) for (path, role), systems in users.items())
     contents = KitContents(build_version(), files, tuple(plan.extras), (*plan.lacks, *lacks))
     publish_kit(contents, directory)
     return contents
 
 
-def _sha256(path: Path) -> str:
-    return sha256_of(path, ProgressObserver())
+def write_scripts(directory: Path) -> list[Path]:
+    """Write the scripts for all systems, so that a laptop for which the kit has nothing gets an explanation."""
+    for name in SCRIPTS:
+        content = Path(__file__).with_name(name).read_bytes()
+        # cmd.exe and older Notepads need CRLF, which sh cannot read.
+        (directory / name).write_bytes(content if name.endswith(".sh") else content.replace(b"\n", b"\r\n"))
+    return [directory / name for name in SCRIPTS]
 
 
 def _path_of(download: KitDownload, software: Path) -> Path:
     return software / download.folder / download.name
 
 
-def _download_all(downloads: Collection[KitDownload], software: Path) -> dict[Path, str]:
-    """Download the files into `software` in parallel, with a progress bar. Returns the SHA-256 of each, by its path."""
+def _download_all(downloads: Collection[KitDownload], software: Path) -> None:
+    """Download the files into `software` in parallel, with a progress bar."""
     done_bytes, total_bytes = dict.fromkeys(downloads, 0), sum(each.size_bytes for each in downloads)
     has_ended = False
 
@@ -212,21 +213,20 @@ def _download_all(downloads: Collection[KitDownload], software: Path) -> dict[Pa
         what, phase = (pause, "waiting") if pause else ("downloading the kit's software", "downloading")
         show(Progress(what, min(sum(done_bytes.values()), total_bytes), total_bytes, phase))
 
-    def fetch(download: KitDownload) -> tuple[Path, str]:
-        path = _path_of(download, software)
-        return path, _download(client, download, path, partial(report, download))
+    def fetch(download: KitDownload) -> None:
+        _download(client, download, _path_of(download, software), partial(report, download))
 
     with open_client() as client, bars() as show, ThreadPoolExecutor(_CONNECTIONS) as pool:
         try:
-            return dict(pool.map(fetch, downloads))
+            list(pool.map(fetch, downloads))
         finally:
             has_ended = True
             pool.shutdown(cancel_futures=True)
 
 
-def _download(client: httpx.Client, download: KitDownload, path: Path, report: Callable[[int, str], None]) -> str:
-    """Download a file to `path`, unless an intact copy is there. Returns the file's SHA-256."""
-    if not (digest := path.exists() and _checked_sha256(path, download)):
+def _download(client: httpx.Client, download: KitDownload, path: Path, report: Callable[[int, str], None]) -> None:
+    """Download a file to `path`, unless an intact copy is there."""
+    if not (path.exists() and _is_intact(path, download)):
         path.parent.mkdir(parents=True, exist_ok=True)
         unfinished, address = path.with_name(f"{path.name}.part"), urlsplit(download.url)
         if address.scheme == "file":
@@ -234,23 +234,21 @@ def _download(client: httpx.Client, download: KitDownload, path: Path, report: C
         else:
             with index_errors(f"{address.scheme}://{address.netloc}"):
                 download_one(client, download.url, unfinished, download.size_bytes or None, report)
-        if not (digest := _checked_sha256(unfinished, download)):
+        if not _is_intact(unfinished, download):
             remove(unfinished)
             raise PeerLost(f"{download.name} has arrived with a wrong checksum", do="run the same command again")
         move(unfinished, path)
     report(download.size_bytes, "")
-    return digest
 
 
-def _checked_sha256(file: Path, download: KitDownload) -> str:
-    """The SHA-256 of `file`, or an empty string if it is damaged."""
+def _is_intact(file: Path, download: KitDownload) -> bool:
     if download.digests:
-        return digest if (digest := _sha256(file)) in download.digests else ""
+        return file_sha256(file) in download.digests
     try:
         with zipfile.ZipFile(file) as wheel:
-            return "" if wheel.testzip() else _sha256(file)
+            return wheel.testzip() is None
     except (zipfile.BadZipFile, zlib.error, EOFError):
-        return ""
+        return False
 
 
 def _repacked(name: str, system: KitSystem, folder: Path, scratch: Path) -> Path:
@@ -260,17 +258,17 @@ def _repacked(name: str, system: KitSystem, folder: Path, scratch: Path) -> Path
         wheel = None
     if wheel is None or not (name == LLAMA_PACKAGE or system.best_wheels([wheel.name])):
         raise Refused(f"the package index has no wheel of {name} for {system.title}", do="leave it out with --for")
-    return _published(wheel, folder)
+    return add_wheel(wheel, folder)
 
 
-def _published(wheel: Path, folder: Path) -> Path:
+def add_wheel(wheel: Path, folder: Path) -> Path:
     """Move a wheel that we have packed into the kit.
 
     Its digest becomes its build tag, so new content gets a new name.
     """
     name, version, tags = wheel.name.split("-", 2)
     folder.mkdir(parents=True, exist_ok=True)
-    move(wheel, target := folder / f"{name}-{version}-0{_sha256(wheel)[:8]}-{tags}")
+    move(wheel, target := folder / f"{name}-{version}-0{file_sha256(wheel)[:8]}-{tags}")
     return target
 
 

@@ -13,7 +13,7 @@ import os
 import re
 import tarfile
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from meshinfer.base.ids import digest_hex
@@ -60,16 +60,24 @@ def python_packages(system: KitSystem) -> list[KitDownload]:
 def write_archive(system: KitSystem, packages: Sequence[Path], archive: Path) -> None:
     """Repack `packages` into one archive. The output is reproducible: the same packages give the same bytes."""
     members = (member for package in packages for member in _members(package))
-    with archive.open("wb") as file:
-        if system is WINDOWS:
-            with zipfile.ZipFile(file, "w") as packed:
-                # Put the DLLs beside python.exe, where Windows finds them without conda's changes to the PATH.
-                for name, content in {each.name.removeprefix("Library/bin/"): data for each, data in members}.items():
-                    packed.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
-        else:
-            with gzip.GzipFile("", "wb", 4, file, mtime=0) as zipped, tarfile.open(fileobj=zipped, mode="w|") as packed:
-                for member, content in members:
-                    packed.addfile(member, io.BytesIO(content))
+    if system is WINDOWS:
+        write_zip(archive, ((member.name, content) for member, content in members))
+        return
+    with (
+        archive.open("wb") as file,
+        gzip.GzipFile("", "wb", 4, file, mtime=0) as zipped,
+        tarfile.open(fileobj=zipped, mode="w|") as packed,
+    ):
+        for member, content in members:
+            packed.addfile(member, io.BytesIO(content))
+
+
+def write_zip(archive: Path, files: Iterable[tuple[str, bytes]]) -> None:
+    """Write the archive of a Python for Windows, from the path and content of each file. Later duplicates win."""
+    with zipfile.ZipFile(archive, "w") as packed:
+        # Put the DLLs beside python.exe, where Windows finds them without conda's changes to the PATH.
+        for name, content in {name.removeprefix("Library/bin/"): content for name, content in files}.items():
+            packed.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED)
 
 
 def _members(package: Path) -> Iterator[tuple[tarfile.TarInfo, bytes]]:

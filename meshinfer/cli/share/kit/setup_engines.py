@@ -11,7 +11,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.cli.configuration.settings_file import settings_of
-from meshinfer.cli.engine.install import install_llama
+from meshinfer.cli.engine.install import install_file, install_llama, installed_backend
 from meshinfer.cli.output.progress import copying_bar
 from meshinfer.cli.output.terminal import err, printable, warn
 from meshinfer.config import default_home
@@ -40,9 +40,14 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
         engine = run_tool(module_command("meshinfer.runner", "accelerator"), stderr=None, env=variables)
         if lib := next(filter(Path.is_dir, (earlier / "lib", earlier / "Lib")), None):
             run_tool(module_command("meshinfer.cli.updating", "restore", str(lib)), stderr=None)
-        if any(file.role == "llama" and system in file.systems for file in contents.files):
+        if wheels := [
+            scratch / file.path for file in contents.files if file.role == "llama" and system in file.systems
+        ]:
             try:
-                build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
+                if contents.repacked_for:  # it may be for another GPU or processor, so an earlier build stays
+                    build = installed_backend() or install_file(wheels[0])
+                else:
+                    build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
                 err.print(printable(f"llama.cpp is installed, built for {build}."), markup=False, soft_wrap=True)
             except MeshinferError as error:
                 warn(f"Going on without llama.cpp: {error.what}.")

@@ -63,7 +63,8 @@ def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command
             attempt("A model was not copied", partial(_copy_model, each, home, command, copies=copies))
             for each in folders
         ]
-        if "--no-keep" not in options:
+        # This laptop can repack its own packages, and a kept kit may have more systems.
+        if "--no-keep" not in options and not contents.repacked_for:
             attempt("The kit was not kept for other laptops", lambda: _keep(source, contents, scratch, home))
         source.say_finished()
         provide_kernels(home, may_download=False)

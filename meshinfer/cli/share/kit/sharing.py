@@ -1,4 +1,4 @@
-"""The kit mode of `meshinfer share`: shows the kit's size, builds it in the home, and writes it to a USB stick."""
+"""Chooses the kit for `meshinfer share`, shows its size, has it made, and writes it to a USB stick."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ from meshinfer.cli.model_files.exporting import ModelToExport, require_space, wr
 from meshinfer.cli.model_files.named_models import NamedModel, find_models, pull_models
 from meshinfer.cli.output.progress import copying_bar
 from meshinfer.cli.output.terminal import Table, err, printable, warn
-from meshinfer.cli.share.folder import PLAIN_FILES, is_plain_share, not_ours, remove_plain_share
+from meshinfer.cli.share.folder import PLAIN_FILES, is_plain_share, remove_plain_share
 from meshinfer.cli.share.kit.making import SCRIPTS, KitPlan, make_kit, plan_kit
 from meshinfer.cli.share.kit.models import extras_for, model_warnings
+from meshinfer.cli.share.kit.repacking import repack_kit
 from meshinfer.cli.share.kit.systems import MACOS, SYSTEMS, WINDOWS, KitSystem, systems_named
 from meshinfer.models.disk import paths_like
 from meshinfer.models.exports import exports_in, holds_other_files, read_export
@@ -67,9 +68,11 @@ class KitOptions:
         return bool(self.systems or self.extras or self.kernels)
 
 
-def uses_kit(options: KitOptions, stick: Path | None, home: Path) -> bool:
-    """Whether `share` passes on a kit, instead of this laptop's own packages."""
-    if options.names_software or options.models or options.has_join_code or (stick and _is_kit(stick)):
+def uses_full_kit(options: KitOptions, stick: Path | None, home: Path) -> bool:
+    """Whether `share` passes on a kit from the package index, instead of repacking this laptop's own packages."""
+    # Judge a stick by its Pythons, because its list may be damaged.
+    has_full_kit = stick and _is_kit(stick) and paths_like(stick, f"{SOFTWARE}/python-*")
+    if options.names_software or options.models or options.has_join_code or has_full_kit:
         return True
     if (kept := kit_in(kept_kit(home))) is None:
         return False
@@ -95,11 +98,7 @@ def provide_kit(options: KitOptions, stick: Path | None, home: Path, api_key: st
     Nothing is removed: the stick and the home keep the systems and extras that they already have.
     """
     _check(options, stick)
-    on_stick = kit_in(stick) if stick else None
-    if on_stick and release_of(on_stick.build) > release_of(build_version()):
-        raise Refused(
-            f"{stick} has a later release, {on_stick.build}", do="update this laptop from it, or name a new folder"
-        )
+    on_stick = _full_kit_to_replace(stick)
     base = on_stick or (None if options.systems else kit_in(kept_kit(home)))
     systems = systems_named(
         [*options.systems, *(each for each in (base.systems if base else ()) if each in SYSTEMS)] or ["all"]
@@ -124,7 +123,8 @@ def provide_kit(options: KitOptions, stick: Path | None, home: Path, api_key: st
         contents = kept.only([each.name for each in systems], has_cuda=CUDA in extras)
         if stick:
             with writing_to(stick):
-                _write(contents, exports, stick, home)
+                _write_software(contents, kept_kit(home), stick, exports)
+                _write_models(exports, stick, home)
                 _write_join_code(stick, home, is_wanted=options.has_join_code)
     for system, text in contents.lacks:
         warn(f"{SYSTEMS[system].title}: {text}")
@@ -136,6 +136,32 @@ def provide_kit(options: KitOptions, stick: Path | None, home: Path, api_key: st
         for text in warnings:
             warn(text)
     return kept
+
+
+def provide_repacked_kit(directory: Path, stick: Path | None) -> KitContents:
+    """Make a kit of this laptop's own packages in the empty `directory`, and write it to `stick`."""
+    if stick:
+        _full_kit_to_replace(stick)
+        _claim(stick)
+    with writing_to(directory):
+        contents = repack_kit(directory)
+    size, title = format_bytes(sum(file.size_bytes for file in contents.files)), SYSTEMS[this_system()].title
+    python = "" if this_system() == WINDOWS.name else f" with Python {contents.repacked_for}"
+    err.print(f"This laptop's own packages: {size}, for {title}{python}.", soft_wrap=True)
+    if stick:
+        with writing_to(stick):
+            _write_software(contents, directory, stick)
+    return contents
+
+
+def _full_kit_to_replace(stick: Path | None) -> KitContents | None:
+    """The kit on the stick, unless it is repacked. Raises Refused if the stick has a later release."""
+    contents = kit_in(stick) if stick else None
+    if contents and release_of(contents.build) > release_of(build_version()):
+        raise Refused(
+            f"{stick} has a later release, {contents.build}", do="update this laptop from it, or name a new folder"
+        )
+    return None if contents and contents.repacked_for else contents
 
 
 def _check(options: KitOptions, stick: Path | None) -> None:
@@ -194,7 +220,10 @@ def _claim(stick: Path) -> None:
             ours = PLAIN_FILES if is_plain_share(stick) else ()
             names = (*SCRIPTS, LISTING, SOFTWARE, MODELS, JOIN_CODE)
             if taken := [name for name in names if name not in ours and (stick / name).exists()]:
-                raise not_ours(stick, taken[0])
+                raise Refused(
+                    f"{stick / taken[0]} exists, and meshinfer did not make it",
+                    do=f"name a new folder with --to, such as {stick / 'meshinfer'}",
+                )
 
 
 def _confirm(
@@ -235,21 +264,27 @@ def _confirm(
         raise Refused("no kit was made")
 
 
-def _write(contents: KitContents, models: Sequence[ModelToExport], stick: Path, home: Path) -> None:
-    folders = {model: stick / MODELS / model.folder_name for model in models}
-    need_bytes = contents.missing_bytes(stick) + sum(model.missing_bytes(folder) for model, folder in folders.items())
-    require_space(stick, need_bytes, "the kit")
+def _write_software(contents: KitContents, source: Path, stick: Path, models: Sequence[ModelToExport] = ()) -> None:
+    """Copy the kit in `source` to the stick, if that has room for `models` too."""
+    model_bytes = sum(model.missing_bytes(stick / MODELS / model.folder_name) for model in models)
+    require_space(stick, contents.missing_bytes(stick) + model_bytes, "the kit")
     (stick / SOFTWARE).mkdir(exist_ok=True)
     (stick / _MARK).touch()
     remove_plain_share(stick)
     with copying_bar("writing the software") as report:
-        KitSource(str(kept_kit(home))).copy_kit(contents, stick, report)
+        KitSource(str(source)).copy_kit(contents, stick, report)
+    for folder in (stick, *(stick / SOFTWARE).rglob("*/")):
+        sync(folder)
+
+
+def _write_models(models: Sequence[ModelToExport], stick: Path, home: Path) -> None:
+    folders = {model: stick / MODELS / model.folder_name for model in models}
     for model, folder in folders.items():
         folder.mkdir(parents=True, exist_ok=True)
         if holds_other_files(folder, model.model_id):
             raise Refused(f"{folder} has files that are no export of {model.model_id}", do="move them away")
         model.write(home, folder, always_cuts=True)
-    for folder in (stick, *(stick / SOFTWARE).rglob("*/"), *stick.glob(MODELS)):
+    for folder in (stick, *stick.glob(MODELS)):
         sync(folder)
     if others := [each.name for each in exports_in(stick / MODELS) if each not in folders.values()]:
         text = f"The kit still has the models of earlier runs: {', '.join(others)}. To remove one, delete its folder in {stick / MODELS}."
