@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Collection
-from dataclasses import dataclass, field, fields
+from dataclasses import KW_ONLY, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -69,11 +69,9 @@ class SettingSpec(NamedTuple):
     is_secret: bool = False
 
 
-def _setting(default: Any, *, kw_only: bool = False, **spec: Any) -> Any:
+def _setting(default: Any, **spec: Any) -> Any:
     """Declare a dataclass field whose metadata holds a `SettingSpec` built from `spec`."""
-    return field(
-        default=default, kw_only=kw_only, repr=not spec.get("is_secret"), metadata={"spec": SettingSpec(**spec)}
-    )
+    return field(default=default, repr=not spec.get("is_secret"), metadata={"spec": SettingSpec(**spec)})
 
 
 _IDENTITY, _NETWORK, _API, _MACHINE = "Identity and access", "Network", "HTTP API", "This machine"
@@ -86,20 +84,7 @@ class Settings:
     home: Path = field(default_factory=default_home)
     """The agent's directory for identity, join code, settings and models. Only one agent can use it at a time."""
 
-    models_dir: Path | None = _setting(
-        None,
-        kw_only=True,
-        aliases=("models",),
-        variable="MESHINFER_MODELS",
-        flag=SettingFlag(
-            _MACHINE,
-            "Where models are stored, for example on an external disk (also: {variable}).",
-            metavar="DIRECTORY",
-            default="models in the home",
-        ),
-    )
-    """Where models are stored, for example on an external disk. Without it: `models` in the home."""
-
+    _: KW_ONLY
     name: str = _setting(
         "", flag=SettingFlag(_IDENTITY, "This node's name for display.", metavar="NAME", default="the host name")
     )
@@ -143,7 +128,7 @@ class Settings:
     )
     """The API's address. `::` means all addresses, and `0.0.0.0` all of IPv4. Any address except loopback requires an API key
     or `api_open`."""
-    api_open: bool = field(default=False, kw_only=True)
+    api_open: bool = False
     """Accept clients with keys from other machines. `meshinfer open` sets it.
 
     The API then listens on all addresses, unless `api_host` names one besides loopback. This machine's programs need no
@@ -173,14 +158,11 @@ class Settings:
     need a key."""
     tls_cert: Path | None = _setting(
         None,
-        kw_only=True,
         aliases=("tls_certificate",),
         flag=SettingFlag(_API, "Serve HTTPS with this certificate, in PEM.", metavar="FILE"),
     )
     """The API's certificate in PEM, followed by its chain. Other machines must then use HTTPS. It is read again when it changes."""
-    tls_key: Path | None = _setting(
-        None, kw_only=True, flag=SettingFlag(_API, "The private key of --tls-cert.", metavar="FILE")
-    )
+    tls_key: Path | None = _setting(None, flag=SettingFlag(_API, "The private key of --tls-cert.", metavar="FILE"))
     """The private key of `tls_cert` in PEM. Not needed if the certificate file contains the key."""
     allow_origins: tuple[str, ...] = _setting(
         (),
@@ -207,19 +189,18 @@ class Settings:
     """Names besides localhost under which clients may reach an API on loopback, such as `host.docker.internal`."""
     fetch_image_urls: bool = _setting(
         False,
-        kw_only=True,
         variable="MESHINFER_FETCH_IMAGE_URLS",
         flag=SettingFlag(_API, "Fetch images that requests name by URL, also from local networks; also {variable}."),
     )
     """Fetch the images that requests name by an http or https URL. Clients can then reach this node's networks through it."""
-    truncate_chats: bool = field(default=False, kw_only=True)
+    truncate_chats: bool = False
     """Drop the oldest turns of a conversation that is too long, unless its request forbids that.
 
     Off: the OpenAI and Anthropic routes reject such a request, which makes coding agents compact their conversation.
     """
-    truncate_embeddings: bool = field(default=False, kw_only=True)
+    truncate_embeddings: bool = False
     """Truncate an input of `/v1/embeddings` that is too long for the model. Off: the request is rejected."""
-    check_token_ids: bool = field(default=True, kw_only=True)
+    check_token_ids: bool = True
     """Reject token ids for an embedding model if they appear to come from another tokenizer."""
     api_body_limit_bytes: int = _setting(128 * 1024**2, minimum=1)
     """Size limit for an HTTP request. A long conversation has a few MB, and 5 MB more for each photo. Raising it lets a request
@@ -236,13 +217,13 @@ class Settings:
     """Send heartbeats as empty deltas, for clients that cannot parse comments in event streams."""
     request_deadline_seconds: float = _setting(0.0, zero_means="no limit")
     """Time limit for a whole request, including placing and loading the model. 0: none."""
-    request_stall_seconds: float = field(default=600.0, kw_only=True)
+    request_stall_seconds: float = 600.0
     """A request fails after this time without progress.
 
     Loading, prefill, new tokens and the work of other requests that it waits for all count as progress. The limit is
     extended for models above 40 GB. 0: never.
     """
-    node_wait_seconds: float = _setting(600.0, kw_only=True, name="node_wait", zero_means="never wait")
+    node_wait_seconds: float = _setting(600.0, name="node_wait", zero_means="never wait")
     """How long a response waits for a missing laptop that its model needs.
 
     This node keeps its own layers loaded meanwhile. 0: never wait.
@@ -293,9 +274,20 @@ class Settings:
     """
 
     # --- machine ---
+    models_dir: Path | None = _setting(
+        None,
+        aliases=("models",),
+        variable="MESHINFER_MODELS",
+        flag=SettingFlag(
+            _MACHINE,
+            "Where models are stored, for example on an external disk (also: {variable}).",
+            metavar="DIRECTORY",
+            default="models in the home",
+        ),
+    )
+    """Where models are stored, for example on an external disk. Without it: `models` in the home."""
     gpus: tuple[str, ...] = _setting(
         (),
-        kw_only=True,
         aliases=("gpu",),
         flag=SettingFlag(
             _MACHINE,
@@ -319,9 +311,9 @@ class Settings:
         ),
     )
     """Memory for all models together. 0: the available memory minus the reserve."""
-    memory_limit_follows: bool = field(default=False, kw_only=True)
+    memory_limit_follows: bool = False
     """Treat the memory limit as an upper bound, and offer less while less is available. `--memory 50%` sets it."""
-    memory_limit_share: float = _setting(0.0, kw_only=True, maximum=1)
+    memory_limit_share: float = _setting(0.0, maximum=1)
     """The memory limit as a share of main memory, or of a discrete GPU's memory, in place of a size.
 
     `--memory 50%` sets it. 0: none.
@@ -345,7 +337,6 @@ class Settings:
     """
     stay_awake: bool = _setting(
         True,
-        kw_only=True,
         variable="MESHINFER_STAY_AWAKE",
         flag=SettingFlag(
             _MACHINE,
@@ -354,13 +345,12 @@ class Settings:
         ),
     )
     """Prevent idle sleep while this node serves a request, loads a model or transfers its files. A closed lid still suspends it."""
-    wifi_filler: bool = _setting(True, kw_only=True)
+    wifi_filler: bool = _setting(True)
     """Keep the Wi-Fi from dozing during a response, with 25 empty datagrams a second to another laptop."""
 
     # --- the prefix cache on disk ---
     disk_cache: bool = _setting(
         True,
-        kw_only=True,
         variable="MESHINFER_DISK_CACHE",
         flag=SettingFlag(
             _MACHINE, "Keep the prefix cache on this node's disk; also {variable}. Off deletes what is stored."
@@ -369,7 +359,6 @@ class Settings:
     """Keep the prefix cache, and replicas of other nodes' caches, on this node's disk. Off deletes what is stored."""
     disk_cache_bytes: int = _setting(
         0,
-        kw_only=True,
         name="disk_cache_size",
         variable="MESHINFER_DISK_CACHE_SIZE",
         zero_means="automatic",
@@ -383,7 +372,6 @@ class Settings:
     """Size limit of the prefix cache on disk. 0: a tenth of the disk, at most 50 GiB."""
     disk_cache_seconds: float = _setting(
         MAX_AGE_SECONDS,
-        kw_only=True,
         name="disk_cache_age",
         variable="MESHINFER_DISK_CACHE_AGE",
         zero_means="never delete",
@@ -418,7 +406,7 @@ class Settings:
         ),
     )
     """Number of sessions that a model runs at once. Setting it fixes that number, unless you set `max_concurrency` beside it."""
-    max_concurrency: int = _setting(DEFAULT_MAX_CONCURRENCY, kw_only=True, minimum=1, maximum=4096)
+    max_concurrency: int = _setting(DEFAULT_MAX_CONCURRENCY, minimum=1, maximum=4096)
     """The most sessions that a model runs at once while requests wait, if memory is free and the throughput rises."""
     activations: Literal["exact", "auto"] = _setting(
         "exact",
@@ -432,7 +420,6 @@ class Settings:
     can change tokens."""
     kv_cache: Literal["auto", "f32", "f16", "q8"] = _setting(
         "auto",
-        kw_only=True,
         variable="MESHINFER_KV_CACHE",
         flag=SettingFlag(
             _MACHINE,
@@ -445,7 +432,6 @@ class Settings:
     otherwise."""
     engine: Literal["auto", "mlx", "llama"] = _setting(
         "auto",
-        kw_only=True,
         aliases=("engines",),
         variable="MESHINFER_ENGINE",
         flag=SettingFlag(
@@ -453,21 +439,21 @@ class Settings:
         ),
     )
     """The engine that this node offers. `auto`: MLX, and llama.cpp if it is installed."""
-    prefill_activations: Literal["auto", "int16", "int8"] = field(default="auto", kw_only=True)
+    prefill_activations: Literal["auto", "int16", "int8"] = "auto"
     """Precision of activations in MLX's CPU kernels. The llama.cpp engine ignores this.
 
     `int8` is faster, at a slightly higher loss. `auto`: `int8` for GGUF's K-quants, as in llama.cpp, and otherwise
     `int16`. Decode uses 8 bits only for K-quants. With `auto`, decode uses them only if all layers are K-quants without a
     sliding window.
     """
-    llama_kernels: bool = _setting(True, kw_only=True, variable="MESHINFER_LLAMA_KERNELS")
+    llama_kernels: bool = _setting(True, variable="MESHINFER_LLAMA_KERNELS")
     """Let llama.cpp use meshinfer's CPU kernels where they are faster. Off also prevents the download of their compiler."""
-    speculative_decoding: bool = field(default=True, kw_only=True)
+    speculative_decoding: bool = True
     """Use speculative decoding.
 
     Off: this node's models and requests use no draft model, MTP head or prompt lookup, and pulls download none.
     """
-    mtp: bool = field(default=True, kw_only=True)
+    mtp: bool = True
     """Use a model's multi-token prediction head for speculative decoding.
 
     Off: models with layers on this node do not use the head.
@@ -521,26 +507,26 @@ class Settings:
 
     This saves 1 s when layers are loaded, which is most of the pause in a failover that has to load them.
     """
-    standby: bool = field(default=True, kw_only=True)
+    standby: bool = True
     """Preload the layers that this node would take over in a failover, if it has spare memory and is plugged in."""
-    check_gpus: bool = _setting(True, kw_only=True, variable="MESHINFER_CHECK_GPUS")
+    check_gpus: bool = _setting(True, variable="MESHINFER_CHECK_GPUS")
     """Compare each GPU with the CPU at a model's first load there, and keep the model off a GPU that computes it wrongly."""
-    failover_to_disk: bool = field(default=True, kw_only=True)
+    failover_to_disk: bool = True
     """Let a mixture of experts read its experts from this node's disk if memory is short after a laptop is lost."""
     expert_cache_bytes: int = _setting(
-        0, kw_only=True, name="expert_cache_size", variable="MESHINFER_EXPERT_CACHE_SIZE", zero_means="off"
+        0, name="expert_cache_size", variable="MESHINFER_EXPERT_CACHE_SIZE", zero_means="off"
     )
     """VRAM for llama.cpp's cache of experts that reside in RAM, such as 6GiB.
 
     The cache can slow a model down, so compare first with `meshinfer bench MODEL --expert-cache SIZE`.
     """
-    shared_prefill: bool = field(default=True, kw_only=True)
+    shared_prefill: bool = True
     """Let idle nodes compute some layers of long prompts. If off, this node neither helps nor gets help."""
     load_stall_seconds: float = _setting(60.0, minimum=0.001)
     """Terminate a runner if its loading makes no progress for this long."""
     request_queue_limit: int = _setting(64, minimum=1)
     """Maximum number of concurrent requests that this node accepts from clients. Further requests get HTTP 429."""
-    dormant_after_seconds: float = _setting(60.0, kw_only=True, zero_means="never")
+    dormant_after_seconds: float = _setting(60.0, zero_means="never")
     """The agents become dormant when none of them has had a request or a transfer for this long."""
 
     def offered_engines(self, extras: Collection[str]) -> tuple[str, ...]:

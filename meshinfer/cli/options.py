@@ -145,17 +145,10 @@ def reads(parse: Callable[[str], Value], named: str) -> Callable[[str], Value]:
     return read
 
 
-def _memory_here(text: str) -> int:
+def _memory_text(text: str) -> str:
     from meshinfer.system.hardware.memory import total_bytes  # noqa: PLC0415 - only where a size is given
 
-    return parse_memory(text, total_bytes())
-
-
-memory_size = reads(_memory_here, "SIZE")
-
-
-def _memory_text(text: str) -> str:
-    _memory_here(text)
+    parse_memory(text, total_bytes())
     return text
 
 

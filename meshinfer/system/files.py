@@ -161,13 +161,8 @@ def open_without_links(path: Path) -> int:
     return os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
 
 
-def descriptor_path(descriptor: int) -> Path:
-    """Return a path that reopens the file of `descriptor`, even if the file has been unlinked."""
-    return Path(f"/dev/fd/{descriptor}")
-
-
-def redirect_descriptor(opened: Path, target: Path, *, besides: int | None = None) -> None:
-    """Redirect a library's file descriptor for `opened` to `target`, skipping our own descriptor `besides`.
+def redirect_descriptor(opened: Path, target: Path) -> None:
+    """Redirect a library's file descriptor for `opened` to `target`.
 
     Raises:
         OSError: `opened` is not open, or `target` cannot be opened.
@@ -178,8 +173,6 @@ def redirect_descriptor(opened: Path, target: Path, *, besides: int | None = Non
     else:
         descriptors = {int(path.name) for path in Path("/dev/fd").iterdir()}
     for descriptor in descriptors:
-        if descriptor == besides:
-            continue
         try:
             found = os.fstat(descriptor)
         except OSError:

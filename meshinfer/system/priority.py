@@ -21,7 +21,6 @@ _SCHED_SETATTR = {"x86_64": 314, "aarch64": 274}
 """The number of the `sched_setattr` system call for each architecture. Python has no wrapper for it."""
 _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
 """`struct sched_attr`: size, policy, flags, nice, priority, runtime, deadline, period."""
-_QOS_CLASS_UTILITY = 0x11
 _SLICE_NANOSECONDS = 100_000
 """The shortest scheduler time slice that Linux grants.
 
@@ -71,26 +70,13 @@ def has_low_priority() -> bool:
         return False
 
 
-def lower_priority(nice: int, *, unless_adjustable: bool = False) -> None:
-    """Add `nice` to this process's nice value, if the system allows it. That cannot be undone.
-
-    With `unless_adjustable`, do nothing on Windows, where this call would override the priority that `set_session_nice`
-    controls.
-    """
-    if sys.platform != "win32":
+def lower_priority(nice: int) -> None:
+    """Add `nice` to this process's nice value, if the system allows it. That cannot be undone."""
+    if sys.platform == "win32":
+        windows.set_low_priority(os.getpid(), nice > 0)
+    else:
         with suppress(OSError):
             os.nice(nice)
-    elif not unless_adjustable:
-        windows.set_low_priority(os.getpid(), nice > 0)
-
-
-def lower_thread_priority() -> None:
-    """Lower the calling thread's priority, except on Windows, where it would starve while holding a lock."""
-    with suppress(OSError, AttributeError):
-        if sys.platform == "linux":
-            os.nice(10)  # on Linux, each thread has its own nice value
-        elif sys.platform == "darwin":
-            ctypes.CDLL(None).pthread_set_qos_class_self_np(_QOS_CLASS_UTILITY, 0)
 
 
 def prefer_low_latency() -> None:

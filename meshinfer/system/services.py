@@ -75,8 +75,8 @@ class ServiceManager(ABC):
         except (OSError, ValueError, KeyError, ExpatError):
             return []
 
-    def _command_in(self, content: bytes) -> list[str]:
-        raise NotImplementedError  # not abstract, so that subclasses written for 0.2.0 can still be instantiated
+    @abstractmethod
+    def _command_in(self, content: bytes) -> list[str]: ...
 
     @abstractmethod
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes: ...
@@ -215,10 +215,6 @@ class TaskScheduler(ServiceManager):
         return json.loads(content)["command"]
 
     def _start(self) -> None:
-        self.restart()
-
-    def restart(self) -> None:
-        """Start the installed service, restarting it if it is running."""
         self.stop()
         _run(*self._schtasks("/Run"))
         # Wait for the supervisor to delete the stop file. That proves that the task has started, even if its agent

@@ -49,15 +49,13 @@ class Steps:
         import mlx.core as mx
 
         from meshinfer.engine.mlx.caches.kv_cache import CacheTable
+        from meshinfer.engine.mlx.cpu.precision import choose_decode_precision
         from meshinfer.engine.mlx.loading.loader import load_seat
         from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
 
         mx.set_cache_limit(64 * 1024**2)
         self._stage = load_seat(directory, 0, None, computes_float32=True, keeps_weights=True, kv_format="f16").stage
-        if hasattr(self._library, "meshinfer_use_narrow_decode"):
-            from meshinfer.engine.mlx.cpu.precision import choose_decode_precision
-
-            choose_decode_precision(self._stage.model)
+        choose_decode_precision(self._stage.model)
         self._caches, self._captured = CacheTable(self._stage, MOST_ROWS), CapturedSteps(self._stage)
         self._random, self._batches = np.random.default_rng(0), {1}
         self._caches.apply([CacheOperation("new", SCRATCH), CacheOperation("merge", 1, (SCRATCH,))], {})
@@ -65,8 +63,8 @@ class Steps:
             self._step(1, min(CHUNK_TOKENS, context - start), samples=False)
 
     def seconds(self, rows: int, tokens: int) -> tuple[float, float]:
-        """The median time of a step, and of its part outside the thread pool. Release 0.6.0 reports NaN for that part."""
-        shared: Any = getattr(self._library, "meshinfer_shared_seconds", lambda: np.nan)
+        """The median time of a step, and of its part outside the thread pool."""
+        shared: Any = self._library.meshinfer_shared_seconds
         shared.restype = ctypes.c_double
         wholes, serials = list[float](), list[float]()
         for _ in range(REPEATS):

@@ -32,7 +32,6 @@ def test_a_worker_on_windows_gives_way_and_gets_its_priority_back() -> None:
     code = """
 import sys
 from meshinfer.system import priority
-priority.lower_priority(10, unless_adjustable=True)
 priority.prefer_low_latency()
 for _ in sys.stdin:
     priority.yield_processor()

@@ -33,17 +33,6 @@ from meshinfer.cli.options import App, HomeOption, memory_text, model_name, read
 from meshinfer.config import SPECS, Settings
 
 _FLAGS = {field: spec.flag for field, spec in SPECS.items() if spec.flag}
-_RELEASED_ORDER = (
-    "home", "name", "mesh_key_file", "open_mesh", "port", "peer", "no_discovery", "loopback", "trust_lan", "api_host",
-    "api_port", "api_key", "api_without_key", "allow_origin", "allow_host", "memory", "context", "concurrency",
-    "activations", "keep_alive", "pin", "leave_at_battery", "assignments", "as_json", "with_stdin", "verbose",
-    "models_dir", "gpus", "stay_awake", "kv_cache", "engine", "disk_cache", "disk_cache_size", "disk_cache_age",
-    "fetch_image_urls",
-)  # fmt: skip
-"""The order of the `up` function's positional parameters, which is fixed for compatibility with earlier releases.
-
-Newer options are keyword-only and need no entry here.
-"""
 _OWN_PARSERS: Mapping[str, Callable[[str], Any] | None] = {
     "memory_limit_bytes": memory_text,
     "keep_alive_seconds": time_setting,
@@ -103,8 +92,8 @@ def with_up_options(run: Callable[[UpOptions], None]) -> Callable[..., None]:
     """Wrap `run` as a typer command whose signature has one parameter per option."""
     signature = _signature()
 
-    def command(*positional: Any, **named: Any) -> None:
-        run(_options_of(signature.bind(*positional, **named).arguments))
+    def command(**named: Any) -> None:
+        run(_options_of(named))
 
     for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
         setattr(command, attribute, getattr(run, attribute))
@@ -134,20 +123,13 @@ def flag_names(field: str) -> tuple[str, ...]:
 @cache
 def _signature() -> Signature:
     own = get_type_hints(UpOptions, include_extras=True)
-    found = {name: (hint, getattr(UpOptions, name)) for name, hint in own.items() if name != "flags"}
-    found |= {_argument(field): (_annotation(field), _absent(field)) for field in _FLAGS}
-    parameters: list[Parameter] = []
-    for name in dict.fromkeys((*_RELEASED_ORDER, *found)):
-        annotation, default = found[name]
-        passed = Parameter.POSITIONAL_OR_KEYWORD if name in _RELEASED_ORDER else Parameter.KEYWORD_ONLY
-        parameters.append(Parameter(name, passed, default=default, annotation=annotation))
+    found = {field: (_annotation(field), _absent(field)) for field in _FLAGS}
+    found |= {name: (hint, getattr(UpOptions, name)) for name, hint in own.items() if name != "flags"}
+    parameters = [
+        Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
+        for name, (annotation, default) in found.items()
+    ]
     return Signature(parameters, return_annotation=None)
-
-
-def _argument(field: str) -> str:
-    """Return the name of the `up` function's parameter for this setting's flag."""
-    name = flag_names(field)[0].removeprefix("--").replace("-", "_")
-    return field if kinds()[field] is bool and not name.startswith("no_") else name
 
 
 def _is_one_way(field: str) -> bool:
@@ -205,7 +187,7 @@ def _is_text(field: str) -> bool:
 
 def _options_of(arguments: Mapping[str, Any]) -> UpOptions:
     own = dict(arguments)
-    values = {field: own.pop(_argument(field), None) for field in _FLAGS}
+    values = {field: own.pop(field, None) for field in _FLAGS}
     return UpOptions({field: value for field, value in values.items() if value not in (None, _absent(field))}, **own)
 
 
@@ -219,7 +201,7 @@ def _with_flag(settings: Settings, field: str, value: Any) -> Settings:
     elif field.endswith("_dir"):
         value = Path(str(value)).expanduser().absolute()
     elif SPECS[field].is_secret:
-        key_bytes(str(value))  # unlike `parse_value`, this flag takes any letters, as in earlier releases
+        key_bytes(str(value))  # unlike `parse_value`, this flag takes any letters, which installed services may have
     changes: dict[str, Any] = {field: value}
     return replace(settings, **with_fixed_slots(changes))
 

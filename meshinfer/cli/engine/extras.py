@@ -48,7 +48,7 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
     try:
         return action()
     except MeshinferError as error:
-        needed = (name for name in EXTRA_NAMES if _advises(error, install_command(name)))
+        needed = (name for name in EXTRA_NAMES if error.command.startswith(install_command(name)))
         extra = next((name for name in needed if name not in installed_extras()), None)
         if extra is None or not can_ask():
             raise
@@ -57,11 +57,6 @@ def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _
             raise
     add_extra(extra, home, api_key)
     return action()
-
-
-def _advises(error: MeshinferError, command: str) -> bool:
-    # Releases up to 0.6.0 leave `command` empty in a planner's refusal, so only their text names the remedy.
-    return error.command.startswith(command) if error.command else f"`{command}" in str(error)
 
 
 def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:

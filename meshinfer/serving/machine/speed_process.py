@@ -40,7 +40,6 @@ Raise it when a change makes the engine much faster, or corrects the probe: ever
 ENGINE_VARIABLES = (
     "MESHINFER_KERNELS",
     "MESHINFER_THREADS",
-    "OPENBLAS_NUM_THREADS",
     "MESHINFER_GPU_PATH",
     DEVICE_VARIABLE,
     PREFILL_VARIABLE,

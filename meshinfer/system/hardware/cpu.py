@@ -48,12 +48,9 @@ def usable_cores() -> int:
 
 
 def chosen_threads() -> int:
-    """The thread count from MESHINFER_THREADS or its older name OPENBLAS_NUM_THREADS; 0 if neither is set."""
-    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
-        value = os.environ.get(name, "")
-        if value.isascii() and value.isdigit() and 0 < int(value) <= 1024:
-            return int(value)
-    return 0
+    """The thread count from MESHINFER_THREADS; 0 if it is not set."""
+    value = os.environ.get("MESHINFER_THREADS", "")
+    return int(value) if value.isascii() and value.isdigit() and int(value) <= 1024 else 0
 
 
 def thread_count() -> int:

@@ -245,7 +245,7 @@ def main() -> None:
         with tempfile.TemporaryDirectory(prefix="meshinfer-", ignore_cleanup_errors=True) as scratch:
             Installation(Path(directory).absolute()).install(Path(source), Path(scratch))
     except (OSError, KeyError, zipfile.BadZipFile) as error:
-        # KeyError and BadZipFile mean a damaged wheel, or the wheel of an older release.
+        # KeyError and BadZipFile mean a damaged wheel.
         sys.exit(f"meshinfer cannot be installed: {error}")
     except KeyboardInterrupt:
         sys.exit("Interrupted. Run this again to complete the installation.")

@@ -344,9 +344,9 @@ def test_the_same_machine_has_the_same_fingerprint() -> None:
 
 
 def test_engine_settings_change_the_fingerprint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "1")
+    monkeypatch.setenv("MESHINFER_THREADS", "1")
     one = machine_fingerprint("CPU")
-    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "2")
+    monkeypatch.setenv("MESHINFER_THREADS", "2")
     assert machine_fingerprint("CPU") != one
 
 

@@ -71,8 +71,7 @@ def test_six_fast_cores_beside_eight_slow_ones_get_six_threads(
     monkeypatch.setattr(cpu, "sys", SimpleNamespace(platform="darwin" if processor == "Apple" else "linux"))
     monkeypatch.setattr(cpu, "sysctl_number", {"hw.perflevel0.physicalcpu": 6, "hw.physicalcpu": 14}.get)
     monkeypatch.setattr(cpu, "usable_cores", lambda: 20)
-    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv("MESHINFER_THREADS", raising=False)
     assert thread_count() == 6
 
 
@@ -92,8 +91,7 @@ def test_a_probe_reads_more_than_the_largest_cache(
 def test_windows_describes_its_processor(monkeypatch: pytest.MonkeyPatch) -> None:
     from meshinfer.system.windows.cpu import cache_sizes, efficiency_classes
 
-    for name in ("MESHINFER_THREADS", "OPENBLAS_NUM_THREADS"):
-        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delenv("MESHINFER_THREADS", raising=False)
     assert len(efficiency_classes()) == psutil.cpu_count(logical=False)
     assert 2**14 <= max(cache_sizes()) <= 2**31
     assert 1 <= thread_count() <= usable_cores()
