@@ -28,7 +28,8 @@ def repack_kit(directory: Path) -> KitContents:
     Raises:
         Refused: a package is missing here. OSError: `directory` cannot be written.
     """
-    software, roles = directory / SOFTWARE, dict[Path, KitRole].fromkeys(write_scripts(directory), "script")
+    software = directory / SOFTWARE
+    roles: dict[Path, KitRole] = dict.fromkeys(write_scripts(directory), "script")
     with Steps() as steps:
         steps.tell("packing …")
         packages = [each for each in needed() if each.name != "pip"]
