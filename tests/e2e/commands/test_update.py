@@ -17,7 +17,7 @@ import pytest
 
 from meshinfer.base.build import build_version
 from meshinfer.cli.agents.background import end_agent, environment_of, is_busy
-from meshinfer.system.agent_process import agent
+from meshinfer.system.agent_process import ending, start
 from meshinfer.transport.home_lock import agent_runs, api_of, last_port, pid_of
 from tests.e2e.mesh import HTTP, MODEL, PLACE_SECONDS, get, wait_until
 from tests.releases.code import BUNDLED, LAST_RELEASE, ROOT, archive_of_release
@@ -105,7 +105,11 @@ def test_an_installer_replaces_the_last_release_after_another_laptops_response(h
     pid = pid_of(home)
     joining = ("--mesh-key-file", str(home / "join-code"), "--peer", f"127.0.0.1:{last_port(home)}")
     joining += ("--set", "listen_host=127.0.0.1")
-    with agent(tmp_path / "other", "--loopback", "--no-discovery", "--memory", "1MiB", *joining) as other:
+    joining += ("--loopback", "--no-discovery", "--memory", "1MiB")
+    path = f"{tmp_path / 'release'}{os.pathsep}{os.environ['PYTHONPATH']}"
+    released = ("env", f"PYTHONPATH={path}", "PYTHONSAFEPATH=1")
+    other = start(tmp_path / "other", *joining, prefix=released, ends_with_us=True)
+    with ending(other.process):
         wait_until(lambda: MODEL in str(get(other.url, "/v1/models")), PLACE_SECONDS, "the nodes meet")
         with answering(other.url):
             assert "once it is idle" in run(ROOT, "meshinfer.cli.updating", "apply").stderr
@@ -117,4 +121,4 @@ def test_an_installer_replaces_the_last_release_after_another_laptops_response(h
             PLACE_SECONDS,
             "the response has ended",
         )
-        assert versions(home) == [build_version()] * 2
+        assert build_version() in versions(home)
