@@ -5,7 +5,7 @@ conversation therefore keeps the date on which it began.
 
 Each request records a digest of its messages up to the last assistant message. The next turn finds its start date by
 looking up the digests of its own prefixes. The records are stored in a file beside the prefix cache, so both survive a
-restart.
+restart. Like a block's name (`caches.blocks`), a recorded digest confirms only a guess of all messages up to it.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 IDLE_TIME = timedelta(days=7)
 """Idle time after which a conversation's date is reset to today. Its cached prefix is probably evicted by then."""
 _MOST_ENTRIES = 512
+_KEY_PREFIX = "k"
 
 _Entries = dict[str, tuple[datetime, datetime]]
 """Maps a message digest to the conversation's start time and the request's time, oldest first."""
@@ -39,10 +40,15 @@ def _keys(messages: Sequence[Mapping[str, Any]], salt: str) -> list[str]:
     The first prefix ends before the first assistant message. Each later prefix ends with an assistant message.
     """
     ends = [index + 1 for index, each in enumerate(messages) if each.get("role") == "assistant"]
-    keys = [salt]
+    links = [salt]
     for start, end in pairwise((0, ends[0] - 1 if ends else len(messages), *ends)):
-        keys.append(digest_of((keys[-1], messages[start:end])))
-    return keys[1:]
+        links.append(digest_of((links[-1], messages[start:end])))
+    return [_key(link) for link in links[1:]]
+
+
+def _key(link: str) -> str:
+    """Hash a link of the chain once more. With the link itself, the next turn could be guessed without the earlier ones."""
+    return _KEY_PREFIX + digest_of(link)
 
 
 class ConversationDates:
@@ -77,7 +83,9 @@ class ConversationDates:
 
     def _loaded(self) -> _Entries:
         if self._entries is None:
-            self._entries = (read_state(self._path, _Entries) if self._path else None) or {}
+            stored = (read_state(self._path, _Entries) if self._path else None) or {}
+            # Releases up to 0.9.0 stored the links themselves.
+            self._entries = {key if key.startswith(_KEY_PREFIX) else _key(key): each for key, each in stored.items()}
         return self._entries
 
     def _save(self, entries: _Entries, now: datetime) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import random
 from datetime import UTC, datetime, timedelta
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from meshinfer.api.prompting.cache_misses import digest_of
 from meshinfer.api.prompting.conversation_dates import IDLE_TIME, ConversationDates
 from tests.api.api_server import MODEL, Server, running
 from tests.tools.backend import FakeBackend, Script
@@ -125,6 +127,15 @@ def test_a_date_ends_with_the_cache_and_stays_with_its_client(tmp_path: Path):
     assert dates.start_of(messages, "other key") == times[-1]
     times.append(times[-1] + IDLE_TIME)
     assert dates.start_of(messages, "") == times[-1]
+
+
+def test_dates_of_earlier_releases_are_kept_without_their_guessable_digests(tmp_path: Path):
+    began, path = datetime(2026, 1, 1, tzinfo=UTC), tmp_path / "dates.json"
+    link = digest_of(("", TURNS[:2]))
+    path.write_text(json.dumps({link: [began.isoformat()] * 2}), encoding="utf-8")
+    for _ in range(2):
+        assert ConversationDates(path, lambda: began + timedelta(days=1)).start_of(TURNS, "") == began
+    assert not {link, digest_of((link, TURNS[2:3]))} & json.loads(path.read_text(encoding="utf-8")).keys()
 
 
 def test_a_shared_greeting_shares_no_date():
