@@ -1,4 +1,4 @@
-"""Blocks of KV cache and their names. Pure.
+"""Blocks of KV cache, their names and their keys. Pure.
 
 A block is the KV cache of up to `BLOCK_TOKENS` positions, with one payload for each layer. It begins at a multiple of
 `BLOCK_TOKENS`, and is named by a hash of all input up to its end. So it does not depend on the placement: any stage
@@ -10,6 +10,16 @@ that runs a layer can use that layer's payload.
 
 A block that includes such a state is called a snapshot. It is never the parent of another block, so evicting it breaks
 no other chain.
+
+A block's key is a link of a hash chain over the input, and its name is a hash of that key. Only names are stored and sent.
+
+    salt ── tokens 0–127 ──▶ key ── tokens 128–255 ──▶ key ──▶ …
+                              ▼                         ▼
+                             name                      name
+
+A name does not follow from its parent's name. Otherwise the few tokens of a short block could be guessed on their own.
+
+Releases up to 0.9.0 stored *plain blocks*: unencrypted, and named by the links of another chain.
 """
 
 from __future__ import annotations
@@ -17,7 +27,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from meshinfer.base.bounds import between, sized
@@ -29,7 +39,9 @@ BLOCK_TOKENS = 128
 A failover recomputes the unfinished block, so larger blocks mean more recomputation. Smaller blocks mean more files.
 """
 
-Digest = Annotated[bytes, sized(0, 32)]
+DIGEST_BYTES = 16
+Digest = Annotated[bytes, sized(0, DIGEST_BYTES)]
+"""A plain block's digest has 32 bytes. So the index tells it apart, and no message between nodes can name it."""
 _COMPARED_TOKENS = 256
 """Tokens that `shared_length` compares at once."""
 
@@ -66,6 +78,15 @@ class BlockName:
 
 
 @dataclass(frozen=True, slots=True)
+class BlockSecret:
+    """What the input tokens give for reading and writing one block. It never leaves its runner."""
+
+    name: BlockName
+    key: bytes = field(repr=False)
+    plain_name: BlockName = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
 class KvBlock:
     """A block's payloads for a range of layers."""
 
@@ -73,7 +94,10 @@ class KvBlock:
     name: BlockName
     first_layer: int
     payloads: Sequence[bytes | memoryview]
-    """One payload per layer, in the engine's format. It may be empty, as for a recurrent layer outside snapshots."""
+    """One payload per layer: in the engine's format, or encrypted in a store.
+
+    The engine's payload may be empty, as for a recurrent layer outside snapshots.
+    """
     series: str = ""
     """The id that groups successive rolling snapshots, or empty. A store keeps only the latest two of each series."""
 
@@ -91,41 +115,68 @@ def block_start(end: int) -> int:
     return (end - 1) // BLOCK_TOKENS * BLOCK_TOKENS
 
 
+class _HashChain:
+    """Hashes the prefixes of a token sequence. Each hash covers the previous block's hash and the tokens since."""
+
+    def __init__(self, root: bytes) -> None:
+        self._links = [root]
+        """Hashes of the input up to each multiple of `BLOCK_TOKENS`, computed on demand."""
+
+    def cut(self, length: int) -> None:
+        del self._links[length // BLOCK_TOKENS + 1 :]
+
+    def link(self, tokens: Sequence[int], end: int) -> bytes:
+        """The hash of `tokens[:end]`."""
+        assert end <= len(tokens)
+        while len(self._links) <= end // BLOCK_TOKENS:
+            self._links.append(self._hash(tokens, len(self._links) * BLOCK_TOKENS))
+        return self._hash(tokens, end) if end % BLOCK_TOKENS else self._links[end // BLOCK_TOKENS]
+
+    def _hash(self, tokens: Sequence[int], end: int) -> bytes:
+        start = block_start(end)
+        packed = struct.pack(f"<{end - start}I", *tokens[start:end])
+        return hashlib.sha256(self._links[start // BLOCK_TOKENS] + packed).digest()
+
+
 class BlockNames:
-    """Computes the content-based names of the KV cache blocks of one token sequence.
+    """Computes the content-based names and keys of the KV cache blocks of one token sequence.
 
     The caller may append to `tokens`, and must call `cut` after truncating them. Sequences with a different `salt` have
-    no block in common.
+    no name and no key in common.
     """
 
     def __init__(self, tokens: Sequence[int], salt: str = "") -> None:
         self.tokens, self.salt = tokens, salt
-        self._digests = [b""]
-        """Digests of the input up to each multiple of `BLOCK_TOKENS`, computed on demand."""
+        self._keys = _HashChain(hashlib.sha256(b"meshinfer block keys\0" + salt.encode()).digest())
+        self._plain_digests = _HashChain(salt.encode().ljust(32, b"\0"))
 
     def cut(self, length: int) -> None:
-        """Discard the cached digests that cover tokens from `length` on, because those tokens have changed."""
-        del self._digests[length // BLOCK_TOKENS + 1 :]
+        """Discard the cached hashes that cover tokens from `length` on, because those tokens have changed."""
+        self._keys.cut(length)
+        self._plain_digests.cut(length)
 
-    def name(self, end: int, *, with_state: bool = False) -> BlockName:
-        assert 0 < end <= len(self.tokens)
-        index = block_start(end) // BLOCK_TOKENS
-        while len(self._digests) <= end // BLOCK_TOKENS:
-            self._digests.append(self._digest(len(self._digests) * BLOCK_TOKENS))
-        digest = self._digest(end) if end % BLOCK_TOKENS else self._digests[index + 1]
-        return BlockName(end, digest, self._digests[index], with_state)
+    def digest(self, end: int, *, is_plain: bool = False) -> bytes:
+        """The digest in the name of the block that ends at `end`. Empty for position 0."""
+        if not end:
+            return b""
+        if is_plain:
+            return self._plain_digests.link(self.tokens, end)
+        return hashlib.blake2b(b"name", key=self._keys.link(self.tokens, end), digest_size=DIGEST_BYTES).digest()
+
+    def name(self, end: int, *, with_state: bool = False, is_plain: bool = False) -> BlockName:
+        assert end > 0
+        digest, parent = self.digest(end, is_plain=is_plain), self.digest(block_start(end), is_plain=is_plain)
+        return BlockName(end, digest, parent, with_state)
 
     def chain(self, end: int, *, with_state: bool = False) -> list[BlockName]:
         """Return the names of the blocks that are needed to restore the KV cache of the first `end` tokens."""
         full = range(BLOCK_TOKENS, block_start(end) + 1, BLOCK_TOKENS)
         return [*map(self.name, full), self.name(end, with_state=with_state)]
 
-    def _digest(self, end: int) -> bytes:
-        start = block_start(end)
-        tokens = struct.pack(f"<{end - start}I", *self.tokens[start:end])
-        parent = self._digests[start // BLOCK_TOKENS] or self.salt.encode()
-        parent = parent.ljust(32, b"\0")
-        return hashlib.sha256(parent + tokens).digest()
+    def secret(self, name: BlockName) -> BlockSecret:
+        """The secret of one of this sequence's blocks."""
+        plain_name = self.name(name.end, with_state=name.with_state, is_plain=True)
+        return BlockSecret(name, self._keys.link(self.tokens, name.end), plain_name)
 
 
 def shared_length(one: Sequence[int], other: Sequence[int]) -> int:

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, KvBlock
+from meshinfer.caches.blocks import BLOCK_TOKENS, DIGEST_BYTES, BlockName, BlockNames, CacheKind, KvBlock
 
 SERIES_LENGTH = 2
 """Number of rolling snapshots to keep in each series.
@@ -50,6 +50,7 @@ CREATE TRIGGER removed AFTER DELETE ON blocks BEGIN UPDATE total SET size_bytes 
 _ENTRY = "serial, kind, end_position, digest, parent, with_state, first_layer, end_layer, size_bytes, series, used_at"
 _NAMED = "kind_key = ? AND digest = ? AND with_state = ?"
 _IS_VISIBLE = "model_digest NOT LIKE '/%'"
+_IS_ENCRYPTED = f"length(digest) = {DIGEST_BYTES}"
 _IS_LEAF = """(with_state OR NOT EXISTS (
     SELECT 1 FROM blocks AS child INDEXED BY by_parent WHERE child.kind_key = blocks.kind_key
     AND child.parent = blocks.digest AND child.first_layer < blocks.end_layer AND child.end_layer > blocks.first_layer))"""
@@ -149,44 +150,51 @@ class BlockIndex:
             layers, starmap(range, self._rows(tuple[int, int], query, _key(kind), name.digest, name.with_state))
         )
 
-    def ends(self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool) -> list[int]:
+    def ends(
+        self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool, with_plain: bool = False
+    ) -> list[int]:
+        def digests_at(end: int) -> list[bytes]:
+            return [names.digest(end), names.digest(end, is_plain=True)] if with_plain else [names.digest(end)]
+
         key, length = _key(kind), len(names.tokens)
         found: list[int] = []
-        parent = b""
+        parents = [b""]
         for start in range(0, length, BLOCK_TOKENS):
             full = start + BLOCK_TOKENS
-            rows = self._continuations(key, parent, names, range(start + 1, min(full, length) + 1))
-            digests = {
-                end: names.name(end).digest for end in {row[0] for row in rows} if start < end <= min(full, length)
-            }
+            possible = range(start + 1, min(full, length) + 1)
+            rows = self._continuations(key, parents, digests_at, possible)
+            digests = {end: digests_at(end) for end in {row[0] for row in rows} if end in possible}
             stored: dict[tuple[int, bool], list[range]] = {}
             for end, has_state, digest, first_layer, end_layer in rows:
-                if digests.get(end) == digest:
+                if digest in digests.get(end, ()):
                     stored.setdefault((end, has_state), []).append(range(first_layer, end_layer))
             whole = {each for each, ranges in stored.items() if not gaps(layers, ranges)}
             found += sorted(end for end, has_state in whole if has_state == with_state)
             if (full, False) not in whole:
                 break
-            parent = digests[full]
+            parents = digests[full]
         return found
 
-    def _continuations(self, key: bytes, parent: bytes, names: BlockNames, ends: range) -> list[_Continuation]:
-        """Return the child blocks of `parent` that may continue the token sequence of `names`.
+    def _continuations(
+        self, key: bytes, parents: list[bytes], digests_at: Callable[[int], list[bytes]], ends: range
+    ) -> list[_Continuation]:
+        """Return the child blocks of `parents` that may continue a token sequence.
 
         Normally all children are returned. A system prompt, however, has a child for each request that has used it.
-        With `BLOCK_TOKENS` or more children, it is faster to look up the digest for each end position in `ends`.
+        With `BLOCK_TOKENS` or more children, it is faster to look up the digests for each end position in `ends`.
         """
         query = "SELECT end_position, with_state, digest, first_layer, end_layer FROM blocks"
-        rows = self._rows(
-            _Continuation, f"{query} WHERE kind_key = ? AND parent = ? LIMIT ?", key, parent, BLOCK_TOKENS
-        )
+        where = f"INDEXED BY by_parent WHERE kind_key = ? AND parent IN ({','.join('?' * len(parents))}) LIMIT ?"
+        rows = self._rows(_Continuation, f"{query} {where}", key, *parents, BLOCK_TOKENS)
         if len(rows) < BLOCK_TOKENS:
             return rows
-        query += f" INDEXED BY by_digest WHERE kind_key = ? AND digest IN ({','.join('?' * len(ends))})"
-        return self._rows(_Continuation, query, key, *(names.name(end).digest for end in ends))
+        digests = [digest for end in ends for digest in digests_at(end)]
+        where = f"INDEXED BY by_digest WHERE kind_key = ? AND digest IN ({','.join('?' * len(digests))})"
+        return self._rows(_Continuation, f"{query} {where}", key, *digests)
 
     def entries(self, model_digest: str, layers: range, after: int, most: int) -> list[BlockEntry]:
-        where = "model_digest = ? AND serial > ? AND first_layer < ? AND end_layer > ? ORDER BY serial LIMIT ?"
+        where = f"""model_digest = ? AND serial > ? AND first_layer < ? AND end_layer > ? AND {_IS_ENCRYPTED}
+            ORDER BY serial LIMIT ?"""
         return self._entries(where, model_digest, after, layers.stop, layers.start, most)
 
     def usage(self) -> list[ModelUsage]:

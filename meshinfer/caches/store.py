@@ -5,6 +5,8 @@ block's checksums are verified only when it is read (`block_file.py`). Each file
 renamed in the transaction that adds it to the index. A crash therefore leaves at most an unindexed file, which `expire`
 deletes.
 
+The store has no keys. Runners encrypt what they put (`pipeline.caching.disk_cache`), and replicas copy that as it is.
+
 The cache is only an optimisation. No method raises an error for a full, broken or missing disk. The store then simply
 behaves as if it were empty or full.
 """
@@ -24,6 +26,7 @@ from pathlib import Path
 
 from meshinfer.base.ids import ModelId
 from meshinfer.caches import block_file
+from meshinfer.caches.block_file import Decrypt
 from meshinfer.caches.blocks import BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.caches.index import BlockEntry, BlockIndex, DamagedIndex, ModelUsage, error_code, is_damage
 from meshinfer.caches.limits import CacheLimits, default_max_bytes, reserve_bytes
@@ -142,31 +145,40 @@ class BlockStore:
             return not index.missing(kind, name, layers)
         return False
 
-    def ends(self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool) -> list[int]:
-        """Return the prefix lengths of a token sequence that can be restored for all `layers`, in ascending order.
-
-        A prefix may end in a partial block. Its last block must be a snapshot if `with_state` is set, and a plain block
-        otherwise.
-        """
+    def find(self, kind: CacheKind, name: BlockName) -> list[BlockEntry]:
+        """The entries that hold layers of a block."""
         with self._tolerant(), self._reading() as index:
-            return index.ends(kind, layers, names, with_state=with_state)
+            return index.find(kind, name)
         return []
 
-    def read(self, kind: CacheKind, name: BlockName, layers: range) -> KvBlock | None:
+    def ends(
+        self, kind: CacheKind, layers: range, names: BlockNames, *, with_state: bool, with_plain: bool = False
+    ) -> list[int]:
+        """Return the prefix lengths of a token sequence that can be restored for all `layers`, in ascending order.
+
+        A prefix may end in a partial block. Its last block must be a snapshot if `with_state` is set, and no snapshot
+        otherwise. `with_plain` also counts plain blocks, which this node's runners can read, but no peer can fetch.
+        """
+        with self._tolerant(), self._reading() as index:
+            return index.ends(kind, layers, names, with_state=with_state, with_plain=with_plain)
+        return []
+
+    def read(self, kind: CacheKind, name: BlockName, layers: range, decrypt: Decrypt | None = None) -> KvBlock | None:
         """Read and verify a block's `layers`, which may span several files. None if any layer is unavailable.
 
-        A damaged file is deleted. Reading does not count as a use; call `touch` for that.
+        Without `decrypt`, the payloads are returned as they are stored. A damaged file is deleted. Reading does not count
+        as a use; call `touch` for that.
         """
         with self._tolerant():
             generation = self._current()
             with self._reading(generation) as index:
                 entries = index.find(kind, name)
-            payloads: list[bytes] = []
+            payloads: list[bytes | memoryview] = []
             series = ""
             for entry in sorted(entries, key=lambda entry: entry.first_layer):
                 wanted = range(layers.start + len(payloads), min(entry.end_layer, layers.stop))
                 if wanted and wanted.start in entry.layers:
-                    payloads += self._payloads(generation, entry, kind, name, wanted)
+                    payloads += self._payloads(generation, entry, kind, name, wanted, decrypt)
                     series = entry.series
             if len(payloads) == len(layers):
                 return KvBlock(kind, name, layers.start, payloads, series)
@@ -182,7 +194,7 @@ class BlockStore:
             index.remove(entry.serial for entry in index.find(kind, name))
 
     def entries(self, model_digest: str, layers: range, *, after: int = 0, most: int = 1024) -> list[BlockEntry]:
-        """List up to `most` of a model's entries that overlap `layers`, starting after the serial number `after`."""
+        """List up to `most` of a model's encrypted entries that overlap `layers`, after the serial number `after`."""
         with self._tolerant(), self._reading() as index:
             return index.entries(model_digest, layers, after, most)
         return []
@@ -304,13 +316,19 @@ class BlockStore:
         return True
 
     def _payloads(
-        self, generation: StoreGeneration, entry: BlockEntry, kind: CacheKind, name: BlockName, wanted: range
-    ) -> list[bytes]:
+        self,
+        generation: StoreGeneration,
+        entry: BlockEntry,
+        kind: CacheKind,
+        name: BlockName,
+        wanted: range,
+        decrypt: Decrypt | None,
+    ) -> list[bytes | memoryview]:
         """Read the layers `wanted` from an entry's file. If it is damaged or missing, drop the entry and return []."""
         payloads = None
         try:
             with generation.open(_file_name(entry.serial)) as (read, size_bytes):
-                payloads = block_file.decode(read, size_bytes, kind, name, entry.layers, wanted)
+                payloads = block_file.decode(read, size_bytes, kind, name, entry.layers, wanted, decrypt)
         except OSError as error:
             if error.errno in _TRANSIENT_ERRNOS:
                 raise

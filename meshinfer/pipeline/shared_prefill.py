@@ -10,7 +10,8 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import EngineFault, MeshinferError, NoRoom, ProtocolError, Refused
@@ -48,8 +49,8 @@ class _Prompt:
     session_id: SessionId
     names: BlockNames
     outline: PromptOutline
-    layers: range
     disk: DiskCache
+    """The store, with the layers that this runner computes for the prompt."""
     queue: BlockQueue
     cleared_at: float
     chunks: deque[PrefillChunk]
@@ -73,7 +74,7 @@ class PrefillWorker:
     @property
     def is_for_own_instance(self) -> bool:
         """Whether this runner will also decode the shared prompt. If so, heartbeats report the prompt as a session."""
-        return self._prompt is not None and self._prompt.layers.stop == self._load.placement.layer_count
+        return self._prompt is not None and self._prompt.disk.layers.stop == self._load.placement.layer_count
 
     def receive(self, record: OpenPrefill | PrefillChunk, channel: Channel) -> None:
         """Accept a new shared prefill, or queue one of its chunks. Raises ProtocolError if too many are queued."""
@@ -90,12 +91,10 @@ class PrefillWorker:
         elif disk is None or self._stage.is_rank or not (layers and {*layers} <= {*disk.layers}):
             _fail(channel, record.session_id, NoRoom("it cannot store blocks of these layers"))
         else:
-            names, cleared_at = (
-                BlockNames(record.token_ids, record.cache_salt),
-                disk.store.cleared_at(disk.kind.model_id),
-            )
+            names, disk = BlockNames(record.token_ids, record.cache_salt), replace(disk, layers=layers)
+            cleared_at = disk.store.cleared_at(disk.kind.model_id)
             self._prompt = _Prompt(
-                channel, record.session_id, names, record.outline, layers, disk, BlockQueue(disk), cleared_at, deque()
+                channel, record.session_id, names, record.outline, disk, BlockQueue(disk), cleared_at, deque()
             )
 
     def cancel(self, channel: Channel, session_id: SessionId | None = None) -> None:
@@ -143,17 +142,20 @@ class PrefillWorker:
 
     def _look_up(self, prompt: _Prompt) -> None:
         stage, disk, names = self._stage, prompt.disk, prompt.names
+        assert stage.disk is not None
         check_ids(names.tokens, stage.vocab_size, (), 0, 0)
         if stage.writer:
             stage.writer.flush(DISK_SECONDS)
-        restorable = max(disk.store.ends(disk.kind, disk.layers, names, with_state=stage.needs_snapshots), default=0)
-        stored = max(disk.store.ends(disk.kind, prompt.layers, names, with_state=False), default=0)
+        ends = partial(disk.store.ends, disk.kind, stage.disk.layers, names, with_state=stage.needs_snapshots)
+        # Plain blocks give a session its cache hit, but cannot be copied to helpers.
+        restorable, on_disk = max(ends(), default=0), max(ends(with_plain=True), default=0)
+        stored = max(disk.store.ends(disk.kind, disk.layers, names, with_state=False), default=0)
         prompt.is_looked_up, shared = True, stage.sessions.shared_length(names.tokens, names.salt)
         opened = PrefillOpened(
             prompt.session_id,
             disk.kind,
             stage.needs_snapshots,
-            cached_tokens=max(restorable, stage.sessions.usable_length(names.tokens, names.salt)),
+            cached_tokens=max(on_disk, stage.sessions.usable_length(names.tokens, names.salt)),
             restorable_tokens=restorable,
             stored_tokens=stored - stored % BLOCK_TOKENS,
             chunk_tokens=self._most_chunk_tokens(self._most_tokens(prompt)),
@@ -181,13 +183,13 @@ class PrefillWorker:
         def blocks() -> Iterator[KvBlock]:
             for name in chain:
                 counters.begin_step(0)
-                if (block := disk.store.read(disk.kind, name, prompt.layers)) is None:
+                if (block := disk.read(prompt.names.secret(name))) is None:
                     raise NoRoom(f"the block that ends at {name.end} is damaged or gone")
                 yield block
 
         counters.begin_step(0)
         counters.restoring_bytes = max(1, self._stage.sessions.cache_bytes(position))
-        prompt.sequence, prompt.position = self._stage.prefill_layers(prompt.layers, most_tokens), position
+        prompt.sequence, prompt.position = self._stage.prefill_layers(disk.layers, most_tokens), position
         if chain:
             prompt.sequence.restore(blocks())
             prompt.queue.touch(chain)
@@ -219,9 +221,9 @@ def _store(prompt: _Prompt, sequence: LayerPrefill, name: BlockName, series: str
         raise NoRoom("its disk is too slow")
     if (payloads := sequence.export_block(name.end, with_state=name.with_state)) is None:
         raise NoRoom(f"it cannot export the block that ends at {name.end}")
-    block = KvBlock(prompt.disk.kind, name, prompt.layers.start, payloads, series)
     refusal = NoRoom("its prefix cache is full, switched off or was cleared")
-    prompt.queue.put(block, prompt.cleared_at, lambda: _fail(prompt.channel, prompt.session_id, refusal))
+    refuse = partial(_fail, prompt.channel, prompt.session_id, refusal)
+    prompt.queue.put(prompt.names.secret(name), payloads, series, prompt.cleared_at, refuse)
 
 
 def _fail(channel: Channel, session_id: SessionId, error: MeshinferError) -> None:

@@ -151,7 +151,7 @@ class BlockChunkRequest:
 
 AWAIT_BLOCKS = "await-blocks"
 MAX_AWAITED_BLOCKS = 6144
-"""Maximum blocks of a conversation to wait for. They cover 786,432 tokens, and their digests take 209 KB."""
+"""Maximum blocks of a conversation to wait for. They cover 786,432 tokens, and their digests take 111 KB."""
 
 
 @dataclass(frozen=True, slots=True)

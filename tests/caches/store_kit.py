@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shutil
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,7 +16,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.caches.limits import reserve_bytes
-from meshinfer.caches.store import BlockStore
+from meshinfer.caches.store import BlockStore, cache_directory
 
 KIND = CacheKind(ModelId("owner/tiny"), "d" * 64, "mlx", "f16")
 LAYERS = range(4)
@@ -52,6 +54,15 @@ def reach(store: BlockStore, names: BlockNames, layers: range = LAYERS) -> int:
 
 def block_files(directory: Path) -> list[Path]:
     return sorted([*directory.rglob("*.kv"), *directory.rglob("*.tmp")])
+
+
+def plain_share(home: Path) -> float:
+    """The share of a home's block files that show an MLX payload, whose header names the type of its arrays."""
+    shown: list[bool] = []
+    for path in block_files(cache_directory(home)):
+        with suppress(FileNotFoundError):  # a running agent renames and deletes files
+            shown.append(re.search(rb"float(16|32)", path.read_bytes()) is not None)
+    return sum(shown) / len(shown)
 
 
 def leave_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:

@@ -34,6 +34,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import end
 from tests import slow_except
+from tests.caches.store_kit import plain_share
 from tests.cli.document_files import letter, write_files
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, instances, local_mesh, wait_until
 from tests.e2e.vision_mesh import picture, question_about
@@ -502,6 +503,8 @@ def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: Lo
     response = chat(mesh, model, *turns)
     assert response["usage"]["prompt_tokens_details"]["cached_tokens"] >= 384
     assert response["choices"] == uncached["choices"]
+    for agent in mesh.agents.values():
+        assert plain_share(agent.home) == 0
 
 
 def test_nodes_with_different_chunk_settings_prefill_together(mesh: LocalMesh, tmp_path: Path) -> None:

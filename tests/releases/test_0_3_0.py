@@ -14,6 +14,7 @@ import pytest
 
 from meshinfer.system.agent_process import RunningAgent, agent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, load_or_make
+from tests.caches.store_kit import plain_share
 from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances, wait_until
 from tests.releases.conftest import DATA, copy_home
 
@@ -58,9 +59,11 @@ def test_an_own_model_is_kept_and_a_deleted_one_stays_deleted(opened: RunningAge
 
 def test_a_key_finds_its_prefix_cache_and_a_removed_one_is_refused(opened: RunningAgent) -> None:
     assert complete(opened, "revoked").status_code == 401
+    assert plain_share(opened.home) == 1
     response = complete(opened, "phone")
     assert response.status_code == 200, response.text
     text = response.json()["choices"][0]["text"]
     assert_same_text(text, EXPECTED["completion"], tie_at=3)  # the fourth token wins by 0.03
     if IS_EXACT:  # the cache was written on Linux, and other devices may have another block format
         assert response.json()["usage"]["prompt_tokens_details"]["cached_tokens"] >= 128
+        wait_until(lambda: plain_share(opened.home) == 0, 30, "the conversation's plain blocks are encrypted")

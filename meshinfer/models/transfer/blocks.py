@@ -6,7 +6,7 @@ in bytes:
 
     size of the rest (8) · checksum (16) · size of each payload (8 each) · payloads
 
-If the sender no longer has a block, it sends only the size 0. The checksum also covers the kind, the name and the
+The payloads stay encrypted. If the sender no longer has a block, it sends only the size 0. The checksum also covers the kind, the name and the
 layers that were requested, so a block is never stored under another name.
 """
 

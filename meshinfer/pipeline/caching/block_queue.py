@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from meshinfer.caches.blocks import BlockName, KvBlock
+from meshinfer.caches.blocks import BlockName, BlockSecret
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 
 QUEUE_BYTES = 64 * 2**20
-"""Byte limit of the write queue, applied separately to plain KV blocks and to blocks with a state snapshot.
+"""Byte limit of the write queue, applied separately to blocks with and without a state snapshot.
 
 Separate limits keep either kind from displacing the other. The last block may exceed the limit. This size holds a
 512-token chunk of an 8B model. A higher limit uses more memory while the disk is slow, and no lease reserves that
@@ -46,7 +46,7 @@ class BlockQueue:
         """The pending jobs in order. The running job stays at the front until it finishes."""
         self._names: set[BlockName] = set()
         self._size_bytes = {False: 0, True: 0}
-        """Queued bytes, counted separately for blocks with a state snapshot (True) and plain KV blocks (False)."""
+        """Queued bytes, counted separately for blocks with a state snapshot (True) and without (False)."""
 
     @property
     def is_empty(self) -> bool:
@@ -59,14 +59,22 @@ class BlockQueue:
         """Whether the block is queued or stored."""
         return name in self._names or self._disk.store.has(self._disk.kind, name, self._disk.layers)
 
-    def put(self, block: KvBlock, cleared_at: float, on_refusal: Callable[[], None]) -> None:
-        """Queue a block for `BlockStore.put`. If the store refuses it, the writer thread calls `on_refusal`."""
+    def put(
+        self,
+        secret: BlockSecret,
+        payloads: Sequence[bytes | memoryview],
+        series: str,
+        cleared_at: float,
+        on_refusal: Callable[[], None],
+    ) -> None:
+        """Queue a block for `DiskCache.write`. If the store refuses it, the writer thread calls `on_refusal`."""
+        own = list(payloads)
 
         def write() -> None:
-            if not self._disk.store.put(block, cleared_at=cleared_at):
+            if not self._disk.write(secret, own, series, cleared_at):
                 on_refusal()
 
-        self._add(_Job(write, block.name, block.size_bytes))
+        self._add(_Job(write, secret.name, sum(map(len, own))))
 
     def touch(self, names: Sequence[BlockName]) -> None:
         if names and len(self._jobs) < _MOST_JOBS:

@@ -101,7 +101,7 @@ class BlockReader:
 
         def blocks() -> Iterator[KvBlock]:
             for name in chain:
-                if (block := disk.store.read(disk.kind, name, disk.layers)) is None:
+                if (block := disk.read(names.secret(name))) is None:
                     log.info("the block that ends at %d is damaged or gone", name.end)
                     lookup.most = min(position, name.end) - 1
                     return
@@ -133,4 +133,4 @@ class BlockReader:
 
     def _ends(self, names: BlockNames) -> list[int]:
         disk = self._disk
-        return disk.store.ends(disk.kind, disk.layers, names, with_state=self._stage.needs_snapshots)
+        return disk.store.ends(disk.kind, disk.layers, names, with_state=self._stage.needs_snapshots, with_plain=True)

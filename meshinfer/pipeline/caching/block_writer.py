@@ -3,7 +3,7 @@
 A *state* is a snapshot of the recurrent states and sliding windows.
 
     engine thread:   step ── send results ── copy blocks ── next step
-    other thread:                                  └──queue──▶ hash, write          (`pipeline.caching.block_queue`)
+    other thread:                                  └──queue──▶ encrypt, write       (`pipeline.caching.block_queue`)
 
 | when | what |
 |---|---|
@@ -33,7 +33,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import OutOfMemory
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock, block_start, shared_length
+from meshinfer.base.ids import digest_hex
+from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, block_start, shared_length
 from meshinfer.pipeline.caching.rolling_snapshots import saved_position
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
 
@@ -201,7 +202,8 @@ class BlockWriter:
         export = partial(self._export, number, length)
         copied = self._write_full(progress, export, verified, most_blocks)
         if saves_state:
-            self._write_end(progress, export, length, "" if is_planned else trace.session_id)
+            # The series is stored and sent to peers, and a session's id would fetch its stored response.
+            self._write_end(progress, export, length, "" if is_planned else digest_hex(trace.session_id.encode()))
         return saves_state or copied > 0
 
     # --- ended sessions -------------------------------------------------------------------------
@@ -383,8 +385,7 @@ class BlockWriter:
     def _copy(self, progress: _Progress, export: _Export, name: BlockName, series: str = "") -> bool:
         if not self._queue.has_room(with_state=name.with_state) or (payloads := export(name)) is None:
             return False
-        block = KvBlock(self._disk.kind, name, self._disk.layers.start, payloads, series)
-        self._queue.put(block, progress.cleared_at, progress.refuse)
+        self._queue.put(progress.names.secret(name), payloads, series, progress.cleared_at, progress.refuse)
         if name.with_state:
             progress.states.append(name)
         return True

@@ -1,11 +1,12 @@
-"""A stage's part of its node's prefix cache on disk."""
+"""A stage's part of its node's prefix cache on disk. Every payload is encrypted and decrypted here."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from meshinfer.caches.blocks import CacheKind
+from meshinfer.caches.blocks import BlockSecret, CacheKind, KvBlock
+from meshinfer.caches.encryption import BlockCipher
 
 if TYPE_CHECKING:
     from meshinfer.caches.store import BlockStore
@@ -27,3 +28,37 @@ class DiskCache:
         engine = placement.engine_of(seat)
         kind = CacheKind(placement.model_id, placement.model_digest, engine, block_format, seat.rank, seat.ranks)
         return cls(store, kind, range(seat.start, seat.end))
+
+    def read(self, secret: BlockSecret) -> KvBlock | None:
+        """Read and decrypt a block. None if one of its layers is missing or damaged."""
+        self._encrypt_plain(secret)
+        return self.store.read(self.kind, secret.name, self.layers, BlockCipher(self.kind, secret).decrypt)
+
+    def write(self, secret: BlockSecret, payloads: list[bytes | memoryview], series: str, cleared_at: float) -> bool:
+        """Encrypt and store a block. Returns the same as `BlockStore.put`.
+
+        This empties `payloads` layer by layer, so that a snapshot of 150 MB is never in memory twice.
+        """
+        self._encrypt_plain(secret)
+        return self._put(secret, self.layers, payloads, series, cleared_at)
+
+    def _put(
+        self, secret: BlockSecret, layers: range, payloads: list[bytes | memoryview], series: str, cleared_at: float
+    ) -> bool:
+        cipher = BlockCipher(self.kind, secret)
+        try:
+            encrypted = [cipher.encrypt(layer, payloads.pop(0)) for layer in layers]
+        except MemoryError:
+            return False
+        block = KvBlock(self.kind, secret.name, layers.start, encrypted, series)
+        return self.store.put(block, cleared_at=cleared_at)
+
+    def _encrypt_plain(self, secret: BlockSecret) -> None:
+        """Replace an earlier release's plain copy of a block by an encrypted one, also in other stages' layers."""
+        if not (entries := self.store.find(self.kind, secret.plain_name)):
+            return
+        cleared_at = self.store.cleared_at(self.kind.model_id)
+        for entry in entries:
+            if plain := self.store.read(self.kind, secret.plain_name, entry.layers):
+                self._put(secret, entry.layers, list(plain.payloads), entry.series, cleared_at)
+        self.store.drop(self.kind, secret.plain_name)

@@ -74,9 +74,7 @@ class Writing(Pipeline):
             assert disk
             found.append(disk.store.ends(disk.kind, disk.layers, names, with_state=with_state))
             for end in found[-1]:
-                blocks = [
-                    disk.store.read(disk.kind, name, disk.layers) for name in names.chain(end, with_state=with_state)
-                ]
+                blocks = [disk.read(names.secret(name)) for name in names.chain(end, with_state=with_state)]
                 cache: Any = stage.import_blocks(block for block in blocks if block)
                 assert cache.tokens == tokens[:end]
         assert found == [found[0]] * len(found)
@@ -113,6 +111,40 @@ def test_an_interrupted_session_is_written_up_to_its_last_token(how: str, is_rec
     pipeline.run(asked(1, 100), until=lambda: pipeline.emitted() == 20)
     getattr(pipeline, how)()
     assert pipeline.stored()[-1] == 319
+
+
+@pytest.mark.parametrize("is_recurrent", [False, True])
+def test_no_file_has_a_payload_a_key_or_the_id_of_a_response(is_recurrent: bool, tmp_path: Path):
+    request, names = asked(1, 400, session_id="the-id-of-a-response"), BlockNames(TEXT)
+    with closing(Disk(tmp_path)) as store:
+        pipeline = Writing(store, is_recurrent=is_recurrent)
+        pipeline.run(request)
+        pipeline.flush()
+        secrets = [request.session_id.encode()]
+        for disk in (stage.disk for stage in pipeline.stages if stage.disk):
+            for entry in store.entries("digest", disk.layers):
+                block = disk.read(secret := names.secret(entry.name))
+                assert block is not None
+                secrets += [secret.key, secret.plain_name.digest]
+                secrets += [bytes(each[at : at + 32]) for each in block.payloads for at in range(0, len(each) - 32, 32)]
+        assert any(entry.series for entry in store.entries("digest", range(1))) == is_recurrent
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert len(secrets) > 100
+    assert [each for each in secrets if each in stored] == []
+
+
+def test_a_block_that_is_computed_again_replaces_its_plain_copy():
+    pipeline, names = Writing(Disk()), BlockNames(TEXT)
+    disk = pipeline.stages[0].disk
+    assert disk is not None
+    pipeline.run(asked(1, 10))
+    block = disk.read(secret := names.secret(names.name(309)))
+    assert block is not None
+    disk.store.clear()
+    assert disk.store.put(replace(block, name=secret.plain_name))
+    (pipeline := Writing(disk.store)).run(asked(2, 10))
+    assert pipeline.stored()[-1] == 309
+    assert disk.store.find(disk.kind, secret.plain_name) == []
 
 
 def test_stored_blocks_are_not_written_again():

@@ -52,15 +52,20 @@ def stage_of(load: LoadSeat, seat: int, store: BlockStore, *, is_recurrent: bool
     return stage
 
 
-def put_chain(stage: ExactStage, tokens: Sequence[int]) -> None:
-    """Store the blocks that restore all of `tokens`."""
+def put_chain(stage: ExactStage, tokens: Sequence[int], *, is_plain: bool = False) -> None:
+    """Store the blocks that restore all of `tokens`. With `is_plain`, as releases up to 0.9.0 did."""
     assert stage.disk is not None
     cache = stage.new_cache()
     cache.append(tokens)
-    for name in BlockNames(tokens).chain(len(tokens), with_state=stage.needs_snapshots):
+    names = BlockNames(tokens)
+    for name in names.chain(len(tokens), with_state=stage.needs_snapshots):
         payloads = stage.export_block(cache, len(tokens), name.end, with_state=name.with_state)
         assert payloads is not None
-        assert stage.disk.store.put(KvBlock(stage.disk.kind, name, stage.disk.layers.start, payloads))
+        if is_plain:
+            disk, plain_name = stage.disk, names.secret(name).plain_name
+            assert disk.store.put(KvBlock(disk.kind, plain_name, disk.layers.start, payloads))
+        else:
+            assert stage.disk.write(names.secret(name), list(payloads), "", 0.0)
 
 
 def tamper(stage: ExactStage, end: int, change: Callable[[bytes], bytes | None] = lambda _: None) -> None:
@@ -199,6 +204,24 @@ def test_an_unusable_block_leaves_the_prefix_before_it(is_recurrent: bool, seat:
 
 
 @BOTH
+def test_plain_blocks_give_a_hit_and_are_offered_to_peers_once_that_has_encrypted_them(is_recurrent: bool):
+    pipeline, other = StoringPipeline(is_recurrent=is_recurrent), (*PROMPT[:300], *range(300))
+    for stage, tokens in product(pipeline.stages, (PROMPT[:550], other[:500])):
+        put_chain(stage, tokens, is_plain=True)
+
+    def listed() -> set[int]:
+        return {entry.name.end for entry in pipeline.store.entries("digest", range(6))}
+
+    assert listed() == set()
+    pipeline.place((0, 3, 6))
+    assert pipeline.ask() == 550
+    assert listed() == {128, 256, 384, 512, 550}
+    pipeline.place((0, 1, 6))
+    assert pipeline.ask(other) == 500  # plain blocks that continue encrypted ones
+    assert sum(entry.size_bytes for entry in pipeline.store.entries("digest", range(6))) == pipeline.store.size_bytes
+
+
+@BOTH
 def test_a_failed_restore_keeps_the_hit_in_memory(is_recurrent: bool):
     pipeline = StoringPipeline(is_recurrent=is_recurrent)
     pipeline.ask(PROMPT[:300], 1)
@@ -212,13 +235,13 @@ def test_a_failed_restore_keeps_the_hit_in_memory(is_recurrent: bool):
 def test_a_block_that_the_engine_refuses_is_deleted(is_recurrent: bool):
     pipeline = StoringPipeline(is_recurrent=is_recurrent)
     pipeline.put(*[[200, 550]] * 3)
-    disk, name = pipeline.stages[1].disk, BlockNames(PROMPT).name(384)
+    disk, names = pipeline.stages[1].disk, BlockNames(PROMPT)
     assert disk is not None
-    block = disk.store.read(disk.kind, name, disk.layers)
+    block = disk.read(names.secret(name := names.name(384)))
     assert block is not None
     disk.store.drop(disk.kind, name)
     pipeline.put([550], [], [550])
-    assert disk.store.put(replace(block, payloads=block.payloads[::-1]))
+    assert disk.write(names.secret(name), list(block.payloads[::-1]), "", 0.0)
     assert pipeline.ask() == (200 if is_recurrent else 256)
     assert not disk.store.has(disk.kind, name, disk.layers)
 

@@ -11,6 +11,8 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.caches.blocks import BlockNames, KvBlock
+from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.planning.costs.chunks import reserved_scores
 from meshinfer.planning.model_card import TensorBytes
 from meshinfer.planning.workload import Workload
@@ -85,6 +87,37 @@ def test_a_standby_shares_a_document_and_a_later_tool_result(model: str) -> None
         assert len(mesh.fabric.standbys_of(helper.node_id)) == len(decoder.instances()) == 1
 
     play(TimedMesh(PAIR, model=MODELS[model]), scenario)
+
+
+def test_plain_blocks_of_an_earlier_release_give_their_hit_and_reach_a_helper_only_encrypted() -> None:
+    text, plain = list[int](), list[KvBlock]()
+
+    async def earlier(mesh: TimedMesh) -> None:
+        text.extend(mesh.text(3200))
+        await mesh.respond(text, 1)
+        store, names = mesh.nodes[0].block_store, BlockNames(text)
+        (kind,) = {entry.kind for entry in store.entries(DENSE.digest, range(1))}
+        for secret in map(names.secret, names.chain(len(text) - 128)):
+            block = DiskCache(store, kind, range(DENSE.layer_count)).read(secret)
+            assert block is not None
+            plain.append(replace(block, name=secret.plain_name))
+
+    async def updated(mesh: TimedMesh) -> None:
+        decoder, helper = mesh.nodes
+        assert all(map(decoder.block_store.put, plain))
+        names, kind, layers = BlockNames(text), plain[0].kind, plain[0].layers
+        await trio.sleep(60)
+        assert helper.block_store.ends(kind, layers, names, with_state=False, with_plain=True) == []
+
+        first = (await mesh.respond([*text, *mesh.text(1500)], 3)).tokens[0]
+        await trio.sleep(60)
+
+        assert first.cached_tokens == 3072
+        assert helper.block_store.ends(kind, layers, names, with_state=False)[-1] == 3200
+        assert not any(node.block_store.find(kind, block.name) for node in mesh.nodes for block in plain)
+
+    for scenario in (earlier, updated):
+        play(TimedMesh(PAIR), scenario)
 
 
 @pytest.mark.parametrize("helper_gib", [48, 20], ids=["standby", "some layers"])
