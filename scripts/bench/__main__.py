@@ -57,6 +57,7 @@ SECTIONS = {
     "failover": Section("failover short"),
     "failover-long": Section("failover long", "--rounds 1 --words 200"),
     "failover-busy": Section("failover busy", "--rounds 1 --words 200"),
+    "failover-compare": Section("failover compare --rounds 10", "--rounds 1 --words 400"),
     "asked-laptop": Section("detached loss", "--rounds 1 --words 200"),
     "background-cost": Section("detached cost"),
     "wifi-gap": Section("wifi_gap", "--rounds 1 --gaps 3"),

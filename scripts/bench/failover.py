@@ -4,6 +4,7 @@
     python -m scripts.bench.failover long [--rounds 3] [--words 3000]
     python -m scripts.bench.failover cost [--rounds 3]
     python -m scripts.bench.failover busy [--rounds 3] [--words 3500] [--agents 3]
+    python -m scripts.bench.failover compare [--rounds 3] [--words 3500] [--against COMMIT]
 
     short   SmolLM2-135M on three of five agents, with three clients and prompts of one sentence. The faults are scenarios of
             `./scripts/chaos`, with all its checks; they hit the middle stage.
@@ -13,6 +14,9 @@
             Requests that are stored alternate with requests that forbid it.
     busy    SmolLM2-135M on two agents, with a busy loop for each core and a new long prompt in each round. The node of the last
             stage is killed. A third agent takes over or, with `--agents 2`, the first one.
+    compare This code and the last release take turns, each with SmolLM2-135M on two of three agents: a new long prompt, a kill
+            of the last stage's node, and the same prompt from disk. This model has much KV cache for its arithmetic, so a
+            cost of the cache on disk, such as its encryption, shows most.
 
 All agents share this machine's cores and its model files, so no layers are transferred.
 """
@@ -27,6 +31,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -40,6 +45,7 @@ from meshinfer.system.agent_process import RunningAgent
 from scripts.bench import assets
 from scripts.bench.prefix_cache import WORDS
 from scripts.bench.tables import header, note, row, spread
+from tests.releases.code import LAST_RELEASE, git, unpack_release
 from tests.tools.chaos import scenarios
 from tests.tools.real_agents import agent_group as agents
 from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, get, wait_for
@@ -75,9 +81,22 @@ class Machines(OneMachine):
         return (*super().options(name), *self._options)
 
 
+class EarlierMachines(Machines):
+    """Runs all agents with the code of `commit`."""
+
+    def __init__(self, directory: Path, commit: str) -> None:
+        super().__init__(directory, ())
+        unpack_release(commit, directory / "release")
+
+    def prefix(self, name: str) -> tuple[str, ...]:
+        del name
+        return "env", "PYTHONSAFEPATH=1", f"PYTHONPATH={self.directory / 'release'}"
+
+
 @dataclass
 class Response:
     text: str = ""
+    cached_tokens: int = 0
     times: list[float] = field(default_factory=list[float])
     """Seconds from the request to each event with text."""
 
@@ -88,10 +107,11 @@ class Response:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("prompt", choices=("short", "long", "cost", "busy"))
+    parser.add_argument("prompt", choices=("short", "long", "cost", "busy", "compare"))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--words", type=int, help="of the long prompt; each is one token")
     parser.add_argument("--agents", type=int, choices=(2, 3), default=3, help="for `busy`")
+    parser.add_argument("--against", default=LAST_RELEASE, metavar="COMMIT", help="for `compare`")
     given = parser.parse_args()
     if given.prompt == "short":
         short_prompt(given.rounds)
@@ -99,6 +119,8 @@ def main() -> None:
         long_prompt(given.rounds, given.words or 3000)
     elif given.prompt == "busy":
         busy_machine(given.rounds, given.words or 3500, given.agents)
+    elif given.prompt == "compare":
+        compare(given.rounds, given.words or 3500, git("rev-parse", given.against).decode().strip())
     else:
         cost_of_storing(given.rounds)
 
@@ -180,6 +202,48 @@ def busy_machine(rounds: int, words: int, count: int) -> None:
     row(f"{count} nodes", *times, spread((run.pause / run.times[0] for run in runs), 2), spread(recomputed, 0))
 
 
+def compare(rounds: int, words: int, commit: str) -> None:
+    assets.pulled()
+    agents.CONTEXT_TOKENS, agents.CONCURRENCY = words + FREE_TOKENS, 1
+    sides = {commit[:8]: partial(EarlierMachines, commit=commit), "this code": partial(Machines, options=())}
+    runs: dict[str, list[tuple[float, float, float]]] = {side: [] for side in sides}
+    with ExitStack() as stack:
+        groups = {
+            side: stack.enter_context(agent_group(each, assets.STORE, 3, 2 * GIB)) for side, each in sides.items()
+        }
+        for group in groups.values():
+            group.wait_for_probes()
+            compared_round(group, random_prompt(2 * BLOCK_TOKENS, seed=0))  # warm-up
+        for number in range(1, rounds + 1):
+            for side in list(sides)[:: 1 if number % 2 else -1]:  # ABBA, against drift
+                runs[side].append(compared_round(groups[side], random_prompt(words, number)))
+                note(f"{side}: " + ", ".join(f"{seconds:.3f} s" for seconds in runs[side][-1]))
+    header(f"SmolLM2-135M, prompt of {words:,} words", *(f"{side}, s" for side in sides), "ratio in each round")
+    for index, title in enumerate(("first token of a new prompt", "pause of a failover", "first token from disk")):
+        before, now = ([run[index] for run in each] for each in runs.values())
+        row(title, spread(before, 3), spread(now, 3), spread((b / a for a, b in zip(before, now, strict=True)), 3))
+
+
+def compared_round(group: AgentGroup[Machines], prompt: Sequence[int]) -> tuple[float, float, float]:
+    """The seconds until a new prompt's first token, of a failover's pause, and until the first token from disk."""
+
+    def place() -> list[NodeId]:
+        group.place(nodes := group.node_ids()[:2])  # new runners have no cache in memory
+        wait_for_backup(group, ())
+        return nodes
+
+    nodes = place()
+    new = stream(group.agents["n0"], prompt, OUTPUT_TOKENS, partial(kill_second, group, nodes), model=assets.SMALL)
+    assert nodes[1] not in stages(group), "the response ended before the fault"
+    group.restart()
+    group.wait_settled()
+    place()
+    hit = stream(group.agents["n0"], prompt, KILL_AT_EVENT, model=assets.SMALL)
+    assert hit.cached_tokens >= len(prompt) - BLOCK_TOKENS, "the prompt was computed again"
+    group.free()
+    return new.times[0], new.pause, hit.times[0]
+
+
 def recomputed_tokens(group: AgentGroup[Machines]) -> int:
     runners = (runner for agent in group.live().values() for runner in get(agent, "/state")["runners"])
     return max(runner["recomputed_tokens"] for runner in runners)
@@ -254,6 +318,7 @@ def stream(
     # Sampled, because the greedy token of random weights may have no text, and then causes no event.
     sampling = {"temperature": 1, "seed": 0, "ignore_eos": True}
     body = {"model": model, "prompt": prompt, "max_tokens": tokens, "stream": True, **sampling}
+    body["stream_options"] = {"include_usage": True}
     url, headers = f"{agent.url}/v1/completions", {} if stores else {"Cache-Control": "no-store"}
     result, began = Response(), time.monotonic()
     with HTTP.stream("POST", url, json=body, headers=headers, timeout=PATIENCE_SECONDS) as response:
@@ -262,7 +327,9 @@ def stream(
         for line in filter(lambda line: line.startswith("data: {"), response.iter_lines()):
             event = json.loads(line.removeprefix("data: "))
             assert "error" not in event, event
-            if text := event["choices"][0]["text"]:
+            if usage := event.get("usage"):
+                result.cached_tokens = usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
+            if text := "".join(choice["text"] for choice in event["choices"]):
                 result.text += text
                 result.times.append(time.monotonic() - began)
                 if len(result.times) == KILL_AT_EVENT:
