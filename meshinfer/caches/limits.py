@@ -9,7 +9,7 @@ from meshinfer.base.units import GIB
 MAX_AGE_SECONDS = 7 * 24 * 3600.0
 """Default lifetime of an unused block, long enough for a conversation to survive a weekend or a short trip.
 
-Raising it keeps data that can reveal a conversation on disk for longer.
+Raising it keeps data that can confirm a guessed prompt on disk for longer.
 """
 
 

@@ -33,7 +33,7 @@ export function Cache() {
   const own = answer.nodes.find((node) => node.node_id === nodeId);
   return html`<section class="cache">
     <h2>Prefix cache on disk</h2>
-    <p class="hint">It lets a conversation continue at once after a restart or a failover. It reveals that conversation, and has replicas on other laptops.</p>
+    <p class="hint">It lets a conversation continue at once after a restart or a failover. It is encrypted with the conversation itself, and has replicas on other laptops.</p>
     <ul class="cards">
       ${answer.nodes.map((node) => html`<${NodeCache} key=${node.node_id} node=${node} isOwn=${node === own} clear=${busy ? null : clear} />`)}
       ${answer.unreached.map(

@@ -71,8 +71,8 @@ def cache(
 ) -> None:
     """Show, clear or switch off the prefix cache on the disks of the mesh.
 
-    The cache lets a conversation resume at once after a restart or a failover, but its files can reveal that
-    conversation.
+    The cache lets a conversation resume at once after a restart or a failover. Its files are encrypted, but can
+    confirm a guessed prompt.
     """
     if context.invoked_subcommand is not None:
         # Reject options before the subcommand, or `cache --home OTHER clear` would clear the default home.
