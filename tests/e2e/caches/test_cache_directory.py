@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.caches.store import BlockStore, cache_directory
+from meshinfer.transport.mesh_key import new_join_code
 from tests.caches.store_kit import block_files
 from tests.e2e.mesh import FRANCE, ask, local_mesh, wait_until
 
@@ -18,7 +19,11 @@ BLOCKS = 3
 
 
 @pytest.mark.slow
-def test_blocks_outlive_the_agent_until_the_cache_is_off(tmp_path: Path, model_store: Path) -> None:
+def test_blocks_outlive_the_agent_until_the_cache_is_off(
+    tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = new_join_code()
+    monkeypatch.setattr("tests.e2e.mesh.new_join_code", lambda: code)  # another mesh would hide the blocks
     directory = cache_directory(tmp_path / "solo")
     with local_mesh(tmp_path, model_store, ("solo",), *OPTIONS, "--disk-cache-size", "64MiB") as mesh:
         expected = ask(mesh.url("solo"), PROMPT, 8)
