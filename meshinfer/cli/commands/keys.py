@@ -96,6 +96,8 @@ def remove(
         print_json(answer)
         return
     err.print(printable(f"Removed the key {answer['name']}."), soft_wrap=True)
-    if away := [name for name in answer["unreached"] if all(name != each["name"] for each in answer["other_releases"])]:
+    if away := [
+        name for name in answer["unreached"] if all(name != each["name"] for each in answer.get("other_releases", ()))
+    ]:
         warn(f"It still works at {', '.join(away)}, until that is in contact with the mesh again.")
-    warn_of_late_removal(answer["other_releases"], "that key")
+    warn_of_late_removal(answer.get("other_releases", ()), "that key")

@@ -80,7 +80,7 @@ def remove(
         raise MeshinferError(error.what, do=". ".join(advice), **error.facts) from None
     warn_of_models(preview, preview["name"])
     if not yes:
-        warn_of_late_removal(preview["other_releases"], preview["name"])
+        warn_of_late_removal(preview.get("other_releases", ()), preview["name"])
         if not is_terminal(sys.stdin):
             raise BadInput(f"removing {preview['name']} changes the join code", do="confirm that with --yes")
         _confirm(f"Remove {preview['name']} and change the join code?")
@@ -90,9 +90,11 @@ def remove(
         print_json(answer)
         return
     _say(f"Removed {answer['name']}. The old code admits no new laptop; `meshinfer invite` shows the new one.", home)
-    if away := [name for name in answer["away"] if all(name != each["name"] for each in answer["other_releases"])]:
+    if away := [
+        name for name in answer["away"] if all(name != each["name"] for each in answer.get("other_releases", ()))
+    ]:
         _say(f"Away, and updated on return: {', '.join(away)}.", home)
-    warn_of_late_removal(answer["other_releases"], answer["name"])
+    warn_of_late_removal(answer.get("other_releases", ()), answer["name"])
     if (only_copies := answer["only_copies"]) is None:
         _say(f"{answer['name']} keeps its copies of files and batches. Any that only it has are not in the mesh.", home)
     elif only_copies:

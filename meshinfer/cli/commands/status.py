@@ -85,7 +85,7 @@ def status(
     access, batches = access_of(url, api_key), running_batches(url, api_key)
     releases: list[OtherRelease] = []
     with suppress(MeshinferError):  # an open mesh has no roster
-        releases = get(url, api_key, "/members")["other_releases"]
+        releases = get(url, api_key, "/members").get("other_releases", [])
     if as_json:
         more = {
             "remarks": remarks,

@@ -52,7 +52,7 @@ def findings(
     # This node was removed from the mesh, so do not report its peers as unreachable.
     if nodes.get(here, {}).get("warning_topic") == WarningTopic.REMOVED:
         return [_agent(here, nodes, installed), _warning(nodes[here], is_alone=True)]
-    found, releases = [_agent(here, nodes, installed)], sections["other_releases"]
+    found, releases = [_agent(here, nodes, installed)], sections.get("other_releases", {})
     # Skip the advice for a lone node if absent members or interruptions already explain why it is alone.
     if len(nodes) > 1 or not (sections["members"] or releases or sections.get("interruptions")):
         found += _nodes(here, nodes, sections["links"], tuple(tunnels))
