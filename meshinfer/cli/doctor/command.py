@@ -160,11 +160,12 @@ def _mesh(place: Path, api: str | None, home: Path | None, api_key: str) -> list
     own = state["changed"]["nodes"].get(state["node_id"])
     if not api and own and is_guest_agent(own.get("platform", "")):
         found.insert(0, network.finding_of("agent", agent_in_wsl(urlsplit(url).port or 0)))
-    found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
+    with suppress(MeshinferError):  # a failure here must not hide the findings above
+        found += mesh.incomplete_models(get(url, api_key, "/topology/losses").get("lost_layers", {}))
+        if len(state["changed"]["nodes"]) > 1:
+            found += wifi_findings(get(url, api_key, "/topology/wifi")["links"], state["changed"]["nodes"])
     with suppress(MeshinferError):  # fails in an open mesh, which keeps no member list
         found += mesh.returned_members(get(url, api_key, "/members")["members"])
-    if len(state["changed"]["nodes"]) > 1:
-        found += wifi_findings(get(url, api_key, "/topology/wifi")["links"], state["changed"]["nodes"])
     return found + mesh.open_laptops(access_of(url, api_key))
 
 
