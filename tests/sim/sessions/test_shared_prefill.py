@@ -39,7 +39,7 @@ _SPARSE = replace(
     flops_per_token=10**8,
     attention_flops_per_pair=4 * 256 * 4,
 )
-EXPERTS = replace(dense_model(8, 2048, 4096).card, layers=(_SPARSE,) * 8, attention_heads=4)
+EXPERTS = replace(dense_model(8, 2048, 4096).card, layers=(_SPARSE,) * 8, attention_heads=4, tensor_degrees=())
 """Reading its experts takes as long as computing 1,000 tokens, and its heads of 256 have no fused attention."""
 
 
