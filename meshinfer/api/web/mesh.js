@@ -26,7 +26,7 @@ function gpuFaults(node) {
 }
 
 export function Mesh() {
-  const { nodes, instances, news, version, warnings, other_releases: otherReleases } = useLive();
+  const { nodes, instances, news, nodeId, version, warnings, other_releases: otherReleases } = useLive();
   const cards = Object.values(nodes);
   const memory = cards.reduce((sum, node) => sum + node.memory_bytes, 0);
   const troubles = Object.keys(warnings).length + Object.keys(otherReleases).length + cards.filter((node) => node.warning || gpuFaults(node).length).length;
