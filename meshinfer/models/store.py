@@ -469,6 +469,11 @@ class ModelStore:
             PartStore(self.root).remove(model_id)
         self._remove_cache(model_id)
 
+    def remove_unfinished(self, model_id: ModelId) -> None:
+        """Delete the files of an interrupted pull. A complete copy and parts stay. Raises the errors of `remove`."""
+        with self.making(model_id, ProgressObserver(), REMOVE_WAIT_SECONDS) as staging:
+            staging.discard()
+
     def remove_whole(self, model_id: ModelId) -> None:
         """Delete a model's complete copy and the files that it added to the hub's cache.
 

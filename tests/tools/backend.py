@@ -151,8 +151,6 @@ class FakeBackend:
         self.warned: list[Warned] = []
         self.keep_alive: dict[ModelId, float] = {}
         """For how long clients want idle models to stay, in seconds."""
-        self.half: set[ModelId] = set()
-        """Models of which half has arrived."""
         self._idle = trio.Event()
         self._idle.set()
         self._tokenizer = tiny_tokenizer()
@@ -257,13 +255,11 @@ class FakeBackend:
         await trio.lowlevel.checkpoint()
         if self.node_id in self._stored.get(model_id, ()):
             return
-        self.half.add(model_id)
         progress(Progress(f"downloading {model_id}", 6 * MIB, 12 * MIB))
         if self.script.fail:
             raise self.script.fail
         if self.script.load is not None:
             await self.script.load.wait()
-        self.half.discard(model_id)
         self._stored[model_id] = (self.node_id,)
 
     async def cancel_pull(self, model_id: ModelId, node_id: NodeId) -> bool:
@@ -276,9 +272,6 @@ class FakeBackend:
 
     async def remove_model(self, model_id: ModelId) -> None:
         await trio.lowlevel.checkpoint()
-        if model_id in self.half:
-            self.half.discard(model_id)
-            return
         if self.node_id not in self._stored.get(model_id, ()):
             raise UnknownModel(f"no model {model_id} on this node")
         del self._stored[model_id]

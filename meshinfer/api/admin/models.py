@@ -100,6 +100,8 @@ class _FormsAnswer(TypedDict):
 class _CancelQuery(BaseModel):
     node: str | None = None
     """Name or id of the node that runs the pull. Defaults to this node."""
+    discard: bool = False
+    """Also delete this node's unfinished download, even if no pull runs. Layers and complete copies stay."""
 
 
 class PullingApi(Endpoints):
@@ -168,13 +170,18 @@ class PullingApi(Endpoints):
 
     @route("DELETE", "/pulls/{model:path}", answer=CancelledPull, query=_CancelQuery)
     async def _cancel(self, request: Request) -> Response:
-        """Cancel a pull. Pulling again continues where it stopped."""
+        """Cancel a pull. Pulling again continues where it stopped, unless its files are discarded."""
+        query, store = validated(_CancelQuery, dict(request.query_params)), ModelStore(self._settings.models_path)
         name, pulling = request.path_params["model"], [pull.model_id for pull in self._backend.pulls.all()]
         resolved = ModelNames(pulling, self._backend.registry.records).exact(name)
         model_id = resolved.model_id if resolved else parse_model_name(name, pulling)
-        named = request.query_params.get("node")
-        node_id = node_named(self._backend.topology(), named, "node") if named else self._backend.node_id
-        if not await self._backend.cancel_pull(model_id, node_id):
+        node_id = node_named(self._backend.topology(), query.node, "node") if query.node else self._backend.node_id
+        if query.discard and node_id != self._backend.node_id:
+            raise BadParameter("discard", "only this node's download can be discarded", do="ask the other node")
+        was_running = await self._backend.cancel_pull(model_id, node_id)
+        if query.discard:
+            await trio.to_thread.run_sync(store.remove_unfinished, model_id)
+        elif not was_running:
             raise NotFound(
                 f"the agent is not pulling {model_id}",
                 do="GET /pulls lists its pulls; to cancel a pull from the command line, press Ctrl-C in its terminal",

@@ -60,9 +60,10 @@ export function Pull({ model, label, spread, alias }) {
     paused.set(model, pull);
     act("DELETE", path(model));
   };
-  // Delete the partial download. Offer a fresh download only afterwards, because the deletion would remove the files of
-  // a pull that had already started.
-  const forget = () => run(() => call("DELETE", path(model).replace("pulls", "models")).finally(() => paused.set(model, null)));
+  // Offer a fresh download only after the deletion, which would remove the files of a pull that had already started. A
+  // spread download consists of layers on all nodes. They go too, unless they add up to a model.
+  const unfinished = spread && !live.models[model] ? path(model).replace("pulls", "models") : `${path(model)}?discard=true`;
+  const forget = () => run(() => call("DELETE", unfinished).finally(() => paused.set(model, null)));
   const next = pausedPull ? "Continue" : label;
   const others = otherTransfers(live)[model] ?? [];
   return html`

@@ -15,6 +15,8 @@ import trio.lowlevel
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.config import Settings
+from meshinfer.models.store import ModelStore
 from meshinfer.topology.card import TransferReport
 from tests.api.api_server import MODEL, Server, running
 from tests.tools.backend import FakeBackend, Script
@@ -69,6 +71,15 @@ async def test_pull_in_the_background_goes_on_until_it_is_cancelled(tmp_path: Pa
         assert (await server.http("DELETE", f"/pulls/{OTHER}")).status_code == 200
         assert await _pulls(server) == []
         assert (await server.http("DELETE", f"/pulls/{OTHER}")).status_code == 404
+
+
+async def test_discarding_a_download_leaves_the_model_and_its_instance(tmp_path: Path):
+    (partial := ModelStore(Settings(tmp_path).models_path).partial(ModelId(MODEL)).root).mkdir(parents=True)
+    async with running(tmp_path) as server:
+        await server.http("POST", "/instance", json={"model_id": MODEL})
+        assert (await server.http("DELETE", f"/pulls/{MODEL}?discard=true&node=laptop-1")).status_code == 400
+        assert (await server.http("DELETE", f"/pulls/{MODEL}?discard=true")).status_code == 200
+        assert (partial.exists(), len(server.backend.instances()), await _models(server)) == (False, 1, {MODEL})
 
 
 async def test_a_model_is_not_pulled_in_two_ways_at_once(tmp_path: Path):

@@ -178,9 +178,10 @@ def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..
         page.get_by_role("button", name="Pause").click()
         page.get_by_role("button", name="Continue Llama").click()
         page.get_by_role("button", name="Pause").click()
-        page.get_by_role("button", name="Delete the partial download").click()
+        with page.expect_response(re.compile(r"/pulls/.*\?discard=true")) as discarded:
+            page.get_by_role("button", name="Delete the partial download").click()
+        assert discarded.value.ok
         expect(page.get_by_role("button", name="Download Llama-3.2-1B-Instruct-4bit")).to_be_visible()
-        assert node.backend.half == set()
         page.get_by_label("Search models").fill("owner/another")
         page.keyboard.press("Enter")
         expect(page.get_by_text("50 % · 6.0 MiB of 12.0 MiB")).to_be_visible()
