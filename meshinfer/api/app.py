@@ -35,6 +35,7 @@ from meshinfer.api.admin.mesh_name import MeshNameApi
 from meshinfer.api.admin.metrics import MeshGauges, Metrics
 from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
+from meshinfer.api.admin.stored import StoredApi
 from meshinfer.api.admin.wifi import WifiApi
 from meshinfer.api.backend import Backend
 from meshinfer.api.batches.routes import BatchesApi
@@ -124,6 +125,7 @@ def make_app(
     routes = [
         *InferenceApi(backend, settings, metrics, recent, library or TextLibrary(), budget).routes(),
         *BatchesApi(backend, backend.batches).routes(),
+        *StoredApi(backend).routes(),
         *ModelsApi(backend, int(time.time())).routes(),
         *OllamaModelsApi(backend, settings, int(time.time())).routes(),
         *OwnModelsApi(backend, settings).routes(),

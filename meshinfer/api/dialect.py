@@ -320,8 +320,6 @@ class RequestFacts:
     """The id of the weights that the model's name means."""
     allows_copies: bool = True
     """Whether other nodes may hold the request's text. False if the client forbids storing its KV cache."""
-    cleared_at: int = 0
-    """The latest clear of the model's prefix cache. After a further one, the response is not stored."""
 
 
 Adapter = Callable[[Mapping[str, Any], RequestFacts], tuple[GenerationInput, Dialect]]

@@ -46,7 +46,7 @@ from meshinfer.api.preparation import Preparation, PreparedSessions, RequestCont
 from meshinfer.api.prompting.prompts import LaidOutImages, Prompt
 from meshinfer.api.security.client_keys import require_share
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, ProtocolError, QueueFull
-from meshinfer.base.ids import NodeId, SessionId, digest_hex
+from meshinfer.base.ids import NodeId, handle_of, session_id_for
 from meshinfer.config import Settings
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.model_card import ModelCard
@@ -108,9 +108,9 @@ class Generation:
         context: RequestContext | None = None,
         documents: DocumentReader | None = None,
     ) -> None:
-        """Create the generation. `request_id` has 32 hex digits, and is also the id of the first session."""
+        """Create the generation. `request_id` has 32 hex digits."""
         self.request = replace(request, truncates=True) if request.may_truncate and settings.truncate_chats else request
-        self.session_ids = tuple(session_id_for(request_id, answer) for answer in range(request.answers))
+        self.session_ids = tuple(session_id_for(handle_of(request_id), answer) for answer in range(request.answers))
         self.concurrent_sessions = min(request.answers, MAX_SESSIONS_OF_REQUEST, settings.request_queue_limit)
         """Maximum number of this request's sessions that run at the same time."""
         self.model: TextSide | None = None
@@ -506,8 +506,8 @@ class InFlight:
     def sessions(self) -> int:
         return sum(generation.concurrent_sessions for generation in self._by_id.values())
 
-    def find(self, request_id: str) -> Generation | None:
-        return self._by_id.get(request_id)
+    def find(self, handle: str) -> Generation | None:
+        return next((each for request_id, each in self._by_id.items() if handle_of(request_id) == handle), None)
 
     @contextmanager
     def hold(self, request_id: str, generation: Generation, *, is_admitted: bool = False) -> Generator[None]:
@@ -570,8 +570,3 @@ def _end_of(answer: TextAnswer, last: Generated | Finished, *, has_broken_call: 
 def usual_context(card: ModelCard, settings: Settings) -> int:
     """Return the context length to reserve initially. The reservation later grows with the conversation."""
     return min(settings.context_tokens, context_limit(card))
-
-
-def session_id_for(request_id: str, answer: int) -> SessionId:
-    """The session id of one completion of a request."""
-    return SessionId(request_id if answer == 0 else digest_hex(request_id.encode(), answer.to_bytes(4, "big")))

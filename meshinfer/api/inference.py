@@ -52,7 +52,7 @@ from meshinfer.api.prompting.conversation_dates import ConversationDates
 from meshinfer.api.prompting.tokenize import TokenisingApi
 from meshinfer.api.security.client_keys import client_key_id, needs_owner
 from meshinfer.base.errors import BadInput, NotFound
-from meshinfer.base.ids import SessionId
+from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.caches.store import cache_directory
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name
@@ -61,8 +61,8 @@ from meshinfer.text.library import TextLibrary
 SHORT_BYTES = 8192
 """Bodies below this size are converted on the event loop: that takes under 1 ms, about as long as starting a thread."""
 
-# Extracts the request id from a response id, which may have a protocol's prefix such as `chatcmpl-`.
-_REQUEST_ID = re.compile(r"(?:[a-z]+[-_])?([0-9a-f]{32})")
+# Extracts the request id from a response id, which may have a protocol's prefix such as `chatcmpl-`. Or a handle.
+_REQUEST_ID = re.compile(r"(?:[a-z]+[-_])?(?:([0-9a-f]{32})|([0-9a-f]{16}))")
 
 
 ADAPTERS: Mapping[str, Adapter] = {
@@ -146,7 +146,6 @@ class InferenceApi:
             stores_cache = allows_storing(given, request.headers.getlist("cache-control"))
             model_id = model.model_id if model else ""
             facts = RequestFacts(request_id, int(time.time()), as_delta, name, own_name, key_id, model_id, stores_cache)
-            facts = replace(facts, cleared_at=self._requests.cleared_at(model_id))
             account = account_of(request)
             if path == RESPONSES:
                 await self._responses.memory.fetch_referred(given, key_id)
@@ -215,18 +214,22 @@ class InferenceApi:
             await import_if_needed(self._backend, model, may_store=may_store)
 
     async def _cancel(self, request: Request) -> Response:
-        """Cancel all choices of a request, by the id of its response or its x-request-id header."""
-        named = request.path_params["request_id"]
-        match = _REQUEST_ID.fullmatch(named)
-        cancelled = False
-        generation, key_id = match and self._in_flight.find(match[1]), client_key_id(request)
-        if match and (generation is None or isinstance(generation, DetachedGeneration)):
-            copy = await self._requests.find(match[1], key_id)
-            if copy and not copy.is_ended:
-                await self._requests.cancel(copy)
-                return JSONResponse({"id": named, "cancelled": True})
-        if match and (not key_id or (generation and generation.client_key_id == key_id)):
-            for session_id in generation.session_ids if generation else (SessionId(match[1]),):
+        """Cancel all choices of a request, by the id of its response, its x-request-id header or its id in /events."""
+        named, key_id = request.path_params["request_id"], client_key_id(request)
+        request_id, handle = match.groups("") if (match := _REQUEST_ID.fullmatch(named)) else ("", "")
+        generation = self._in_flight.find(handle := handle or handle_of(request_id))
+        # The owner may stop all that runs here. That includes embeddings, which have no generation.
+        may_stop = not key_id or (generation is not None and generation.client_key_id == key_id)
+        copy, cancelled = None, False
+        if may_stop and isinstance(generation, DetachedGeneration):
+            copy = self._requests.held(generation.progress.request_id, None)
+        elif request_id and not generation:
+            copy = await self._requests.find(request_id, key_id)
+        if copy and not copy.is_ended:
+            await self._requests.cancel(copy)
+            cancelled = True
+        elif may_stop:
+            for session_id in generation.session_ids if generation else (session_id_for(handle),):
                 cancelled = await self._backend.cancel(session_id) or cancelled
         if not cancelled:
             raise NotFound(

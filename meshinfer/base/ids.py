@@ -22,7 +22,7 @@ InstanceId = NewType("InstanceId", str)
 PlacementId = NewType("PlacementId", str)
 """32 hex digits: digest of the placement's content."""
 SessionId = NewType("SessionId", str)
-"""32 hex digits, chosen at random by the origin for each request."""
+"""32 hex digits: a request's random id, or a session's, which begins with the request's handle."""
 
 # No part starts with a dot or dash, which excludes hidden files, `..` and command-line options.
 _MODEL_PART = r"[A-Za-z0-9][A-Za-z0-9._-]{0,95}"
@@ -51,6 +51,16 @@ def digest_hex(*parts: bytes, length_bytes: int = 16) -> str:
         state.update(len(part).to_bytes(8, "big"))
         state.update(part)
     return state.hexdigest()
+
+
+def handle_of(request_id: str) -> str:
+    """Return the public name of a request: 16 hex digits. Its id is a secret, because that gives access to its text."""
+    return digest_hex(b"handle", request_id.encode(), length_bytes=8)
+
+
+def session_id_for(handle: str, answer: int = 0) -> SessionId:
+    """Return the session id of one completion of a request. Other laptops log it, so it reveals only the handle."""
+    return SessionId(f"{handle}{answer:016x}")
 
 
 def instance_id_for(model_id: ModelId, replica: int = 0) -> InstanceId:

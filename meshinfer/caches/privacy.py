@@ -75,6 +75,8 @@ def report_json(report: CacheReport, *, has_cleared: bool) -> dict[str, Any]:
 class _Stored:
     mesh_id: str
     rules: CacheRules
+    spares_results: bool = False
+    """False in the files of release 0.9.0 and earlier, whose clears also deleted files and batches."""
 
 
 class CachePrivacy:
@@ -138,7 +140,7 @@ class CachePrivacy:
         if rules.is_off != self.rules.is_off:
             self._store.set_limits(replace(self._limits, enabled=self._limits.enabled and not rules.is_off))
         try:
-            write_atomically(self._path, msgspec.json.encode(_Stored(self._mesh_id, rules)))
+            write_atomically(self._path, msgspec.json.encode(_Stored(self._mesh_id, rules, spares_results=True)))
         except OSError as error:
             log.warning("%s cannot be written, so only other nodes remember the cache's switch: %s", self._path, error)
         self.rules = rules
@@ -171,4 +173,7 @@ class CachePrivacy:
             # `switch=1` means "off" with the oldest possible stamp, so any setting from the mesh overrides it.
             return _Stored("", CacheRules(switch=1))
 
-        return read_state(path, _Stored, on_damage=switched_off) or _Stored("", CacheRules())
+        stored = read_state(path, _Stored, on_damage=switched_off) or _Stored("", CacheRules())
+        if stored.spares_results:
+            return stored
+        return replace(stored, rules=replace(stored.rules, erased_at=dict(stored.rules.clears).get(ALL_MODELS, 0)))

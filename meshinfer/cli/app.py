@@ -96,7 +96,8 @@ CACHE: Mapping[str, str] = {
 BATCH: Mapping[str, str] = {
     **dict.fromkeys(("status", "ps", "show"), "batch list"),
     **dict.fromkeys(("wait", "get", "results", "resume", "attach"), "batch collect"),
-    **dict.fromkeys(("stop", "rm", "delete"), "batch cancel"),
+    "stop": "batch cancel",
+    **dict.fromkeys(("remove", "delete"), "batch rm"),
 }
 
 

@@ -27,7 +27,7 @@ from meshinfer.system.privacy import make_private_directory
 
 log = logging.getLogger(__name__)
 
-_DIRECTORY = "other-meshes"
+DIRECTORY = "other-meshes"
 _TOMBSTONES = "deleted-responses.json", "deleted-batches.json"
 _FILES = (
     *_TOMBSTONES,
@@ -42,7 +42,7 @@ def set_aside(this_node: ThisNode) -> None:
     home, mesh_ids = this_node.settings.home, this_node.mesh_ids()
     if (last := last_mesh_id(home)) in ("", *mesh_ids) or not mesh_ids[0]:
         return
-    directory = home / _DIRECTORY / (last if last.isalnum() else "unknown")
+    directory = home / DIRECTORY / (last if last.isalnum() else "unknown")
     log.info("this laptop was last in mesh %s, whose state is set aside in %s", last, directory)
     store = ModelStore(this_node.settings.models_path)
     stored = {each.model_id for each in store.held()}
@@ -104,7 +104,7 @@ async def follow_mesh_ids(this_node: ThisNode, restorers: Sequence[_Restore]) ->
 
 
 def _own_directories(this_node: ThisNode) -> list[Path]:
-    paths = (this_node.settings.home / _DIRECTORY / mesh_id for mesh_id in this_node.mesh_ids() if mesh_id)
+    paths = (this_node.settings.home / DIRECTORY / mesh_id for mesh_id in this_node.mesh_ids() if mesh_id)
     return [each for each in paths if each.is_dir()]
 
 

@@ -14,8 +14,8 @@ from meshinfer.serving.caches.control import CacheControl
 from meshinfer.serving.caches.seat_blocks import SeatBlocks
 from meshinfer.serving.caches.sync import CacheSync
 from meshinfer.serving.caches.upkeep import keep_cache_bounded
-from meshinfer.serving.detached.durable import DurableRequests
 from meshinfer.serving.detached.replication import ReplicatedRequests
+from meshinfer.serving.detached.storage import DiskCopyStorage
 from meshinfer.serving.dormancy import follow_activity
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.machine.layer_checks import LayerChecks
@@ -71,7 +71,7 @@ class Serving(NamedTuple):
     pausing: Pausing
     chosen_returns: ChosenReturns
     detached: ReplicatedRequests
-    batches: DurableRequests
+    batches: ReplicatedRequests
     layer_checks: LayerChecks
 
     @classmethod
@@ -81,9 +81,9 @@ class Serving(NamedTuple):
 
         make_saved_chats_private(this_node.settings.home)
         set_aside(this_node)
-        # `DurableRequests` reads the id of the home's previous mesh, so create it before `take_back` stores the current
-        # id.
-        detached, batches = ReplicatedRequests(this_node, removed_keys), DurableRequests(this_node, removed_keys)
+        detached = ReplicatedRequests(this_node, removed_keys)
+        # The storage reads the id of the home's previous mesh, so create it before `take_back` stores the current id.
+        batches = ReplicatedRequests(this_node, removed_keys, topic="batches", storage=DiskCopyStorage(this_node))
         take_back(this_node)
         seats = SeatService(this_node)
         cache_sync = CacheSync(this_node, lambda: seats.has_sessions)
@@ -98,7 +98,6 @@ class Serving(NamedTuple):
         demand = Demand(this_node, client, seats.sessions, seats.running_sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
         services = seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry
-        cache.on_erase = batches.erase
         pausing = Pausing(this_node, cache, detached, batches)
         checks = LayerChecks(this_node, seats.runners, planner.node_waits.expected_cards, cache)
 

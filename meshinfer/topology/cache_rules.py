@@ -35,6 +35,11 @@ class CacheRules:
     switch: Stamp = 0
     clears: Annotated[tuple[tuple[OptionalModelId, Stamp], ...], sized(0, MOST_CLEARS)] = ()
     """When each model's cache was last cleared: `ALL_MODELS` first, then single models, newest first."""
+    erased_at: Stamp = 0
+    """The latest clear of `ALL_MODELS` by release 0.9.0 or earlier, which also deleted the files and batches.
+
+    A laptop that was away may still have copies of those.
+    """
 
     @property
     def is_off(self) -> bool:
@@ -59,7 +64,9 @@ class CacheRules:
             return self
         latest = dict(sorted((*self.clears, *other.clears)))
         clears = sorted(latest.items(), key=lambda clear: (clear[0] != ALL_MODELS, -clear[1], clear[0]))
-        return CacheRules(max(self.switch, other.switch), tuple(clears[:MOST_CLEARS]))
+        return CacheRules(
+            max(self.switch, other.switch), tuple(clears[:MOST_CLEARS]), max(self.erased_at, other.erased_at)
+        )
 
     def clears_since(self, earlier: CacheRules) -> list[str]:
         """The ids of the models whose caches were cleared since the rules `earlier`.

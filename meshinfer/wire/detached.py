@@ -6,17 +6,18 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, finite, sized
+from meshinfer.base.ids import handle_of
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId, WireSessionId
 from meshinfer.topology.cache_rules import Stamp
 from meshinfer.wire.requests import Waiting
 
 COPY = "detached/copy"
 FIND = "detached/find"
-SUMMARIES = "batches/summaries"
+SUMMARIES = "detached/summaries"
 
 
 def method_for(method: str, topic: str) -> str:
-    """`COPY` or `FIND` for another set of requests than the responses."""
+    """`COPY`, `FIND` or `SUMMARIES` for another set of requests than the responses."""
     return f"{topic}/{method}" if topic else method
 
 
@@ -32,7 +33,7 @@ RESULT_FILES = ("output", "errors")
 
 
 def result_file_ids(request_id: str) -> list[str]:
-    """The ids of a batch's two result files. A `Tombstone` with one of these ids deletes only that file."""
+    """The ids of a batch's two result files."""
     return [f"file-{request_id}-{name}" for name in RESULT_FILES]
 
 
@@ -45,6 +46,9 @@ def request_of_result_file(file_id: str) -> str:
 _Count = Annotated[int, between(0, 2**53)]
 _Seconds = Annotated[float, finite(0)]
 _KeyId = Annotated[str, sized(0, 64)]
+_AskingKey = _KeyId | None
+"""The key for which a node asks: empty for its laptop's owner, and None for the node itself, which finds everything."""
+_LaptopId = Annotated[str, sized(0, 128)]
 _PartDigest = Annotated[bytes, sized(16, 16)]
 
 
@@ -62,12 +66,14 @@ class RequestHeader:
     """How long the request is kept after its end."""
     unread_seconds: _Seconds = 0.0
     """How long the request runs without a reader."""
-    cleared_at: Stamp = 0
-    """The latest clear of the model's prefix cache before the request arrived. A later one deletes the request."""
+    laptop_id: _LaptopId = ""
+    """The node at which a laptop's owner sent the request. Empty for a client's key, and if it is unknown."""
+    cleared_at: Stamp | None = None
+    """Set only by release 0.9.0 and earlier: the latest clear before the request arrived (`CacheRules.erased_at`)."""
 
-    def is_visible_to(self, client_key_id: str) -> bool:
-        """The owner may read all requests, and a client's key only its own."""
-        return client_key_id in ("", self.client_key_id)
+    @property
+    def handle(self) -> str:
+        return handle_of(self.request_id)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -117,15 +123,18 @@ class JournalAck:
     is_cancelled: bool = False
     unlisted: Annotated[tuple[WireNodeId, ...], sized(0, MAX_HOLDERS)] = ()
     """Holders of an earlier version that the update has not named."""
+    laptop_id: _LaptopId = ""
+    """The holder's `RequestHeader.laptop_id`, which an origin that took over under an earlier release lacks."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tombstone:
-    request_id: WireSessionId
+    handle: Annotated[str, sized(1, 64)]
+    """The request's handle. One of `result_file_ids(handle)` deletes only that file of a batch."""
     seconds: _Seconds
     """How long a copy could still exist."""
-    client_key_id: _KeyId = ""
-    """If set, only a request of this key is deleted. The node that got the deletion had no copy to check that."""
+    client_key_id: _AskingKey
+    """Unless None, only a request with this key id is deleted. The node that got the deletion could not check that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +157,7 @@ class FindRequest:
     """
 
     request_ids: Annotated[tuple[WireSessionId, ...], sized(1, MAX_BATCH)]
-    client_key_id: _KeyId = ""
+    client_key_id: _AskingKey = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,12 +178,14 @@ class FindReply:
 class SummariesRequest:
     """Asks for the summaries of the requests that a key may read, in the order of their ids."""
 
-    client_key_id: _KeyId
+    client_key_id: _AskingKey
     request_id: Annotated[str, sized(0, 64)] = ""
     """Empty for all."""
     cancels: bool = False
     """Whether to cancel the request with `request_id` as well."""
     after: Annotated[str, sized(0, 64)] = ""
+    is_brief: bool = False
+    """Whether to leave out the events. Those of a response can exceed a message."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,7 +59,7 @@ def test_a_file_is_readable_and_a_batch_is_collected(opened: RunningAgent, tmp_p
 def test_deletions_are_remembered() -> None:
     """A tombstone has the id without its prefix."""
     for topic, request_id in EXPECTED["deleted"].items():
-        assert request_id[-32:] in Tombstones(ADDED / f"deleted-{topic}.json")
+        assert Tombstones(ADDED / f"deleted-{topic}.json").has_deleted(request_id[-32:])
 
 
 def test_the_settings_and_the_secret_of_cookies_stay(tmp_path: Path) -> None:

@@ -49,6 +49,12 @@ FOUND = {
     "no results just after a full disk": RunScript(
         600491, ((0, "long_request", 23516), (0, "script", 52845), (7, "batch", 16781), (10, "full_disk", 17181))
     ),
+    "a clear deletes results": RunScript(
+        5, ((0, "batch", 1), (0, "stored_response", 2), (20, "clear_cache", 1), (21, "cache_off", 4))
+    ),
+    "others read and delete a batch": RunScript(
+        5, ((0, "batch", 1), (0, "file", 3), (2, "pry", 1), (3, "pry", 5), (9, "replace_key", 1))
+    ),
     "the planner has not seen an eviction": RunScript(501741, ((3, "script", 53222), (3.25, "script", 38857))),
     "a chosen laptop is away during the load": RunScript(
         7310042,

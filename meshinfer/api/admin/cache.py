@@ -6,7 +6,7 @@
 | DELETE /cache | clears it on all nodes, also in memory. `?model=NAME` and `?node=bob` limit that             |
 | PUT /cache    | `{"enabled": false}` switches it off on this node, and with `"scope": "mesh"` on all of them |
 
-All three routes return the same structure, which lists the affected nodes.
+No route deletes anything else. All three return the same structure, which lists the affected nodes.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ The first event has the full state. Later ones have the changes (`difference`) a
            "news": ["bob no longer responds. …"]}
 
 Each section maps an id to a small JSON object, and only the objects that changed are sent. They contain no prompts,
-responses or secrets. Without changes, an empty event is sent every HEARTBEAT_SECONDS, so that a page notices a lost
-node.
+responses or secrets, so requests have their handles in place of their ids. Without changes, an empty event is sent
+every HEARTBEAT_SECONDS, so that a page notices a lost node.
 
 A caller with a client key receives only what the chat page needs: models, instances, node names and the caller's own
 requests.
@@ -44,7 +44,7 @@ from meshinfer.api.naming.models import entry_to_json
 from meshinfer.api.security.client_keys import ANONYMOUS, client_key_id, hash_by_id
 from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.base.errors import QueueFull
-from meshinfer.base.ids import InstanceId, ModelId
+from meshinfer.base.ids import InstanceId, ModelId, handle_of
 from meshinfer.models.forms import pinned_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, card_to_json
@@ -154,7 +154,7 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
         "interruptions": {one.model_id: one.to_json() for one in backend.interruptions()},
         "models": {**models},
         "own_models": _own_models(names),
-        "requests": {one.request_id: one.to_json(clock_offset) for one in visible},
+        "requests": {handle_of(one.request_id): one.to_json(clock_offset) for one in visible},
     }
     if key_id:
         return {"nodes": {card.node_id: {"name": card.name} for card in topology.nodes}, **shared}

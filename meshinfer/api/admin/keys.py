@@ -6,12 +6,14 @@ from dataclasses import replace
 from typing import NotRequired
 
 import trio
+from pydantic import BaseModel, ConfigDict
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.admin.invitation import qr_rows
 from meshinfer.api.admin.members import OtherRelease, other_releases
+from meshinfer.api.admin.stored import stored_by
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.http.body import read_json_object
@@ -21,6 +23,7 @@ from meshinfer.api.parameters.request_fields import Strict, without_nulls
 from meshinfer.api.security.client_keys import ClientKey, new_key, valid_keys
 from meshinfer.base.display import is_printable_line
 from meshinfer.base.errors import NotFound, Refused
+from meshinfer.base.units import format_list
 from meshinfer.wire.model_records import MAX_LABEL_CHARACTERS, ModelRecord
 
 _MAX_BODY_BYTES = 4096
@@ -69,6 +72,13 @@ class _AddBody(Strict):
     """Who or what uses the key."""
 
 
+class _RemoveQuery(BaseModel):
+    model_config = ConfigDict(extra="forbid")
+
+    delete_data: bool = False
+    """Confirms that the key's files, batches and stored responses go with it. Otherwise a key that has any stays."""
+
+
 class KeysApi(Endpoints):
     """GET and POST /keys, DELETE /keys/{name}."""
 
@@ -104,13 +114,18 @@ class KeysApi(Endpoints):
             answer["name_url"] = mesh_name.url
         return JSONResponse(answer, 201, headers={"cache-control": "no-store"})
 
-    @route("DELETE", "/keys/{name}", answer=RemovedKey)
+    @route("DELETE", "/keys/{name}", answer=RemovedKey, query=_RemoveQuery)
     async def _remove(self, request: Request) -> Response:
-        """Remove a key on all nodes. Absent nodes remove it when they return."""
-        name = request.path_params["name"]
+        """Remove a key on all nodes, with all that it has stored. Absent nodes follow when they return."""
+        name, query = request.path_params["name"], validated(_RemoveQuery, dict(request.query_params))
         # Several keys can share a name, if both sides of a network partition created one.
         if not (found := self._named(name)):
             raise NotFound(f"there is no key named {name[:80]!r}", do="`meshinfer keys list` shows the names")
+        if not query.delete_data:
+            counts = [await stored_by(self._backend, ClientKey.of(each).key_id) for each in found]
+            if stored := format_list(each["summary"] for each in counts if each["summary"]):
+                what = f"removing the key {found[0].label} deletes its {stored}"
+                raise Refused(what, do="confirm that with `?delete_data=true`", reason="has_data")
         await self._backend.registry.put([replace(each, label="") for each in found])
         roster, cards = self._backend.roster, self._backend.topology().by_id
         own = cards[self._backend.node_id].model_records

@@ -121,7 +121,7 @@ class LatestPlacements(TypedDict):
 
 
 class NeedingBatch(TypedDict):
-    """A running batch that will load a model again, and the command that ends it."""
+    """A running batch that will load a model again, and the command that ends it. Another's id is its handle."""
 
     batch_id: str
     command: str

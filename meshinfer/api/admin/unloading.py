@@ -9,12 +9,13 @@ import trio
 
 from meshinfer.api.admin.schemas import NeedingBatch
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.objects import models_needed_by
+from meshinfer.api.batches.objects import batch_as_seen, models_needed_by
 from meshinfer.base.errors import PeerLost, Refused, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import format_list
+from meshinfer.serving.detached.ownership import DataRights
 from meshinfer.serving.instances import Instance
-from meshinfer.wire.detached import RequestSummary, SummariesRequest
+from meshinfer.wire.detached import RequestSummary
 from meshinfer.wire.records import BATCH_PRIORITY, priority_class
 
 IDLE_SECONDS = 10.0
@@ -37,8 +38,9 @@ async def batches_needing(backend: Backend, model_id: str) -> list[NeedingBatch]
 async def _batches_with(backend: Backend, matches: Callable[[dict[str, str]], bool]) -> list[NeedingBatch]:
     summaries: list[RequestSummary] = []
     with suppress(PeerLost):  # this node has just started, and has not met the others yet
-        summaries = await backend.batches.summaries(SummariesRequest(""))
-    batch_ids = [f"batch_{each.header.request_id}" for each in summaries if matches(models_needed_by(each))]
+        summaries = await backend.batches.listed("", DataRights.PROGRESS)
+    needing = (each for each in summaries if matches(models_needed_by(each)))
+    batch_ids = [batch_as_seen(each, backend.batches.rights(each.header, ""))["id"] for each in needing]
     return [{"batch_id": each, "command": f"meshinfer batch cancel {each}"} for each in batch_ids]
 
 

@@ -1,1 +1,1 @@
-"""OpenAI's Files and Batches, which are detached requests on disk (`serving.detached.durable`). Read `job` first."""
+"""OpenAI's Files and Batches, which are detached requests on disk (`serving.detached`). Read `job` first."""

@@ -19,7 +19,7 @@ _COPY_BYTES_PER_SECOND = 1e6
 
 
 class UploadedFiles:
-    """A client's key finds only its own files."""
+    """Finds the files that a caller may read by their ids (`serving.detached.ownership`)."""
 
     def __init__(self, requests: DetachedRequests) -> None:
         self._requests = requests
@@ -37,7 +37,8 @@ class UploadedFiles:
 
     async def content(self, file_id: str, key_id: str) -> tuple[FileObject, Value]:
         file, summary = await self.find(file_id, key_id)
-        self._requests.require_storing()
+        if self._requests.held(summary.header.request_id, key_id) is None:  # fetching it stores it here
+            self._requests.require_storing()
         copy = await self._requests.find(summary.header.request_id, key_id)
         if copy:  # this node's copy may be behind that of the origin
             await self._requests.await_end(copy, copy_seconds(file["bytes"]))

@@ -9,6 +9,7 @@ import msgspec
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.batches.job import WINDOW_SECONDS, BatchHead, BatchProgress
+from meshinfer.serving.detached.ownership import DataRights
 from meshinfer.wire.detached import RESULT_FILES, RequestSummary, result_file_ids
 
 FILE, BATCH = "/v1/files", "/v1/batches"
@@ -152,6 +153,25 @@ def batch_object(summary: RequestSummary) -> BatchObject:
         "expired_at": at("expired"),
         "cancelling_at": at("cancelled"),
         "cancelled_at": at("cancelled"),
+    }
+
+
+def batch_as_seen(summary: RequestSummary, rights: DataRights) -> BatchObject:
+    """A batch for a caller who has not given its id. Others get only its handle, weights, size and progress."""
+    batch = batch_object(summary)
+    if rights >= DataRights.LISTED:
+        return batch
+    return {
+        **batch,
+        "id": f"batch_{summary.header.handle}",
+        # The sender's name for the model may be private, and a cause or an error may repeat it.
+        "model": next(iter(batch["model_ids"]), None),
+        "waiting_for": batch["waiting_for"] and "the reason is shown to its sender",
+        "errors": None,
+        "input_file_id": "",
+        "output_file_id": None,
+        "error_file_id": None,
+        "metadata": None,
     }
 
 

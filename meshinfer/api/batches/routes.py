@@ -1,14 +1,14 @@
 """The routes of OpenAI's Files and Batches APIs, and of Anthropic's Files API.
 
-Any node serves them. A client sees only the files and batches that were created with its key.
+Any node serves them. `serving.detached.ownership` says who sees which files and batches.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
@@ -28,11 +28,12 @@ from meshinfer.api.batches.objects import (
     BatchObject,
     FileObject,
     anthropic_file,
+    batch_as_seen,
     batch_object,
     file_object,
 )
 from meshinfer.api.batches.upload import Upload
-from meshinfer.api.errors import BadParameter
+from meshinfer.api.errors import BadParameter, Forbidden
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.budget import RequestAccount, account_of
 from meshinfer.api.http.routing import Endpoints, route
@@ -44,6 +45,7 @@ from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import MeshinferError, NoRoom, NotFound, PeerLost, QueueFull, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.serving.detached.journal import Value
+from meshinfer.serving.detached.ownership import DataRights
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest
 
@@ -55,6 +57,7 @@ _LEAST_LIFE_SECONDS = 3600
 
 _RUNNING = "validating", "in_progress", "cancelling"
 _BATCH_ID = re.compile(r"batch_([0-9a-f]{32})")
+_BATCH_HANDLE = re.compile(r"batch_([0-9a-f]{16})")
 
 
 class _Expiry(Tolerant):
@@ -84,6 +87,8 @@ class _ListQuery(BaseModel):
 class _BatchListQuery(_ListQuery):
     max_ended: Annotated[int, Field(ge=0)] | None = None
     """List only this many of the batches that have ended, the newest ones."""
+    others: bool = False
+    """For a laptop's owner: also list the running batches of others, with handles in place of their ids."""
 
 
 class BatchesApi(Endpoints):
@@ -99,8 +104,8 @@ class BatchesApi(Endpoints):
     async def _upload(self, request: Request) -> Response:
         """Upload the input of a batch or a document, as a multipart form with `file` and `purpose`."""
         self._require_storing(request)
-        key_id, cleared_at = client_key_id(request), self._requests.cleared_at("")
-        header = RequestHeader(SessionId(request.state.request_id), FILE, key_id, "", 0.0, cleared_at=cleared_at)
+        key_id = client_key_id(request)
+        header = RequestHeader(SessionId(request.state.request_id), FILE, key_id, "", 0.0)
         with self._requests.uploading(header) as holder:
             await (upload := Upload(holder)).read(request, self._requests, key_id)
             purpose = upload.text("purpose") or "user_data" * _is_anthropic(request)
@@ -115,15 +120,16 @@ class BatchesApi(Endpoints):
             made = file_object(
                 f"file-{header.request_id}", upload.size_bytes, int(time.time()), upload.filename or "", purpose, life
             )
+            self._requests.require_storing()  # the cache may have been switched off during the upload
             self._requests.keep(header, {"content": [tuple(upload.parts)]}, is_copied=True, event=to_json(made))
         await self._secure(header)
         return JSONResponse(anthropic_file(made) if _is_anthropic(request) else made)
 
     @route("GET", FILE, query=_ListQuery)
     async def _list_files(self, request: Request) -> Response:
-        """The uploaded files and the result files of batches."""
+        """The caller's uploaded files, and the result files of its batches."""
         query = validated(_ListQuery, dict(request.query_params))
-        summaries = await self._requests.summaries(SummariesRequest(client_key_id(request)))
+        summaries = await self._requests.listed(client_key_id(request), DataRights.LISTED)
         files = [
             file for each in summaries for file in self._files.listed_in(each) if query.purpose in ("", file["purpose"])
         ]
@@ -159,7 +165,7 @@ class BatchesApi(Endpoints):
 
     @route("DELETE", FILE + "/{file_id}")
     async def _delete_file(self, request: Request) -> Response:
-        """Delete a file on all nodes. A batch is deleted with the last of its result files."""
+        """Delete a file on all nodes."""
         file_id, key_id = request.path_params["file_id"], client_key_id(request)
         try:
             _, summary = await self._files.find(file_id, key_id)
@@ -167,11 +173,11 @@ class BatchesApi(Endpoints):
             if (match := FILE_ID.fullmatch(file_id)) and not match[2]:
                 await self._requests.delete_unseen(match[1], key_id, LIFE_SECONDS)
             raise
-        # A batch's two result files share one journal, so erase only this file from it.
-        if len(self._files.listed_in(summary)) > 1:
-            await self._requests.delete_unseen(file_id, "", LIFE_SECONDS)
-        else:
-            await self._delete(summary.header)
+        with _deleting():
+            if summary.header.kind == BATCH:  # a result file is only a part of its batch's journal
+                await self._requests.delete_unseen(file_id, None, LIFE_SECONDS)
+            else:
+                await self._requests.delete_all([summary.header])
         return JSONResponse({"id": file_id, "object": "file", "deleted": True, "type": "file_deleted"})
 
     # --- batches --------------------------------------------------------------------------------
@@ -185,7 +191,7 @@ class BatchesApi(Endpoints):
                 "endpoint", f"'endpoint' is {shown(body.endpoint)}", expected=f"one of {', '.join(ENDPOINTS)}"
             )
         self._require_storing(request)
-        key_id, cleared_at = client_key_id(request), self._requests.cleared_at("")
+        key_id = client_key_id(request)
         file, content = await self._files.content(body.input_file_id, key_id)
         if file["purpose"] != "batch":
             raise BadParameter(
@@ -211,7 +217,7 @@ class BatchesApi(Endpoints):
         life = min(body.output_expires_after.seconds, LIFE_SECONDS)
         # A batch needs no reader. It expires by its own window, which is shorter.
         header = RequestHeader(
-            SessionId(request.state.request_id), BATCH, key_id, "", life, WINDOW_SECONDS + LIFE_SECONDS, cleared_at
+            SessionId(request.state.request_id), BATCH, key_id, "", life, WINDOW_SECONDS + LIFE_SECONDS
         )
         self._requests.start(header, {"input": [content]}, None, is_copied=True, event=msgspec.msgpack.encode(head))
         await self._secure(header)
@@ -231,10 +237,14 @@ class BatchesApi(Endpoints):
 
     @route("GET", BATCH, query=_BatchListQuery)
     async def _list_batches(self, request: Request) -> Response:
-        """The batches of all nodes, the newest first."""
-        query = validated(_BatchListQuery, dict(request.query_params))
-        summaries = await self._requests.summaries(SummariesRequest(client_key_id(request)))
-        batches = [batch_object(each) for each in summaries if each.header.kind == BATCH]
+        """The caller's batches, the newest first."""
+        query, key_id = validated(_BatchListQuery, dict(request.query_params)), client_key_id(request)
+        batches = list[BatchObject]()
+        for summary in await self._requests.listed(key_id, DataRights.PROGRESS):
+            if summary.header.kind == BATCH:
+                batch = batch_as_seen(summary, rights := self._requests.rights(summary.header, key_id))
+                if rights >= DataRights.LISTED or (query.others and batch["status"] in _RUNNING):
+                    batches.append(batch)
         batches.sort(key=lambda each: (each["created_at"], each["id"]), reverse=True)
         ended = [each for each in batches if each["status"] not in _RUNNING][: query.max_ended]
         return JSONResponse(_page([each for each in batches if each["status"] in _RUNNING] + ended, query, 20))
@@ -242,27 +252,41 @@ class BatchesApi(Endpoints):
     @route("GET", BATCH + "/{batch_id}", answer=BatchObject)
     async def _show_batch(self, request: Request) -> Response:
         """A batch's status and progress."""
-        return JSONResponse(batch_object(await self._batch(request.path_params["batch_id"], client_key_id(request))))
+        return JSONResponse(await self._named_batch(request, cancels=False))
 
     @route("POST", BATCH + "/{batch_id}/cancel", answer=BatchObject)
     async def _cancel_batch(self, request: Request) -> Response:
         """Cancel a batch. Its results so far stay, and its other requests get an error."""
-        summary = await self._batch(request.path_params["batch_id"], client_key_id(request), cancels=True)
-        return JSONResponse(batch_object(summary))
+        return JSONResponse(await self._named_batch(request, cancels=True))
 
     @route("DELETE", BATCH + "/{batch_id}")
     async def _delete_batch(self, request: Request) -> Response:
         """Stop a batch, and delete it with its result files on all nodes. Its input file stays."""
         batch_id, key_id = request.path_params["batch_id"], client_key_id(request)
+        if _BATCH_HANDLE.fullmatch(batch_id):
+            raise Forbidden("only its sender can delete a batch", do=f"`meshinfer batch cancel {batch_id}` stops it")
         try:
-            await self._delete((await self._batch(batch_id, key_id)).header)
+            with _deleting():
+                await self._requests.delete_all([(await self._batch(batch_id, key_id)).header])
         except (NotFound, PeerLost):
             if match := _BATCH_ID.fullmatch(batch_id):
                 await self._requests.delete_unseen(match[1], key_id, WINDOW_SECONDS + 2 * LIFE_SECONDS)
             raise
         return JSONResponse({"id": batch_id, "object": "batch", "deleted": True})
 
-    async def _batch(self, batch_id: str, key_id: str, *, cancels: bool = False) -> RequestSummary:
+    async def _named_batch(self, request: Request, *, cancels: bool) -> BatchObject:
+        """Show or cancel the batch whose id or handle is in the path."""
+        named, key_id = request.path_params["batch_id"], client_key_id(request)
+        if not (match := _BATCH_HANDLE.fullmatch(named)):
+            return batch_object(await self._batch(named, key_id, cancels=cancels))
+        for each in await self._requests.listed(key_id, DataRights.PROGRESS, is_brief=True):
+            if each.header.handle == match[1]:
+                with suppress(NotFound):  # that error has the id
+                    summary = await self._batch(f"batch_{each.header.request_id}", None, cancels=cancels)
+                    return batch_as_seen(summary, self._requests.rights(summary.header, key_id))
+        raise unknown_object("batch", named)
+
+    async def _batch(self, batch_id: str, key_id: str | None, *, cancels: bool = False) -> RequestSummary:
         match = _BATCH_ID.fullmatch(batch_id)
         for summary in await self._requests.summaries(SummariesRequest(key_id, match[1], cancels)) if match else ():
             if summary.header.kind == BATCH:
@@ -281,8 +305,8 @@ class BatchesApi(Endpoints):
 
     async def _secure(self, header: RequestHeader) -> None:
         """Wait until a new file or batch is on this disk and on a second laptop's."""
-        if (copy := self._requests.held(header.request_id, "")) is None:
-            raise Refused("the cache was cleared, or the key removed, while the request arrived", do="send it again")
+        if (copy := self._requests.held(header.request_id, None)) is None:
+            raise Refused("the key was removed while the request arrived", do="ask for a new key")
         try:
             await self._requests.save()
         except MeshinferError:
@@ -291,15 +315,14 @@ class BatchesApi(Endpoints):
             raise
         await self._requests.until_copied(copy, copy_seconds(copy.size_bytes))
 
-    async def _delete(self, header: RequestHeader) -> None:
-        try:
-            if copy := self._requests.held(header.request_id, ""):
-                await self._requests.delete(copy)
-            else:
-                await self._requests.delete_unseen(header.request_id, "", header.life_seconds + header.unread_seconds)
-        except NoRoom as error:
-            what = f"it is deleted, but its bytes stay on this laptop's disk until that can be written ({error.what})"
-            raise NoRoom(what, do=error.do, reason="disk") from error
+
+@contextmanager
+def _deleting() -> Generator[None]:
+    try:
+        yield
+    except NoRoom as error:
+        what = f"it is deleted, but its bytes stay on this laptop's disk until that can be written ({error.what})"
+        raise NoRoom(what, do=error.do, reason="disk") from error
 
 
 def _is_anthropic(request: Request) -> bool:

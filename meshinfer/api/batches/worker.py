@@ -17,6 +17,7 @@ from meshinfer.api.http.budget import RequestBudget
 from meshinfer.api.naming.model_lookup import known_model
 from meshinfer.api.security.access import ApiRole
 from meshinfer.base.errors import MeshinferError
+from meshinfer.serving.detached.ownership import DataRights
 from meshinfer.serving.detached.requests import DetachedRequests, JournalWriter
 from meshinfer.wire.detached import RequestHeader
 from meshinfer.wire.records import BATCH_PRIORITY
@@ -88,11 +89,13 @@ class BatchWorker:
             "path": path,
             "query_string": b"",
             "headers": [(name.encode(), value.encode()) for name, value in headers.items()],
-            "client": (batch.request_id, 0),  # fair queueing counts each of the owner's batches as a client
+            "client": (batch.handle, 0),  # fair queueing counts each of the owner's batches as a client
             "state": {
                 "request_id": request_id,
                 "client_key_id": batch.client_key_id,
                 "role": role,
+                # After a takeover, the lines must not reach the private models of this laptop's owner.
+                "is_of_other_laptop": self._requests.rights(batch, "") < DataRights.OWN,
                 "priority": BATCH_PRIORITY,
             },
         }

@@ -76,18 +76,12 @@ class DetachedApi(Endpoints):
         """Start a detached request, and return its HTTP response. `account` is the HTTP request's memory account."""
         values = await account.in_thread(saved_values, order, body, dialect)
         generation, facts = self._worker.generation(order, body, request), order.facts
-        life, unread, is_copied = _CHAT_LIFE_SECONDS, _UNREAD_CHAT_SECONDS, facts.allows_copies
+        life, unread = _CHAT_LIFE_SECONDS, _UNREAD_CHAT_SECONDS
+        is_copied = facts.allows_copies and body.get("store") is not False
         if isinstance(dialect, BackgroundDialect):
-            is_copied &= dialect.history is not None
             life, unread = _UNSTORED_SECONDS if dialect.history is None else LIFE_SECONDS, _UNREAD_RESPONSE_SECONDS
         header = RequestHeader(
-            SessionId(facts.request_id),
-            order.route,
-            facts.client_key_id,
-            facts.model_id,
-            life,
-            unread,
-            facts.cleared_at,
+            SessionId(facts.request_id), order.route, facts.client_key_id, facts.model_id, life, unread
         )
         copy = self._requests.start(header, values, partial(self._worker.run, generation, dialect), is_copied=is_copied)
         return partial(self._respond, copy, generation, account, is_stream=dialect.stream)

@@ -18,7 +18,7 @@ from meshinfer.api.embeddings.foreign_ids import are_foreign
 from meshinfer.api.embeddings.tasks import Task, require_task
 from meshinfer.api.errors import BadParameter, ContextExceeded, setting_remedy
 from meshinfer.api.http.budget import NO_ACCOUNT, TOKEN_BYTES, RequestAccount
-from meshinfer.base.ids import ModelId, SessionId
+from meshinfer.base.ids import ModelId, handle_of, session_id_for
 from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
 from meshinfer.planning.model_card import ModelCard
@@ -184,7 +184,7 @@ class EmbeddingJob:
         return tuple(inputs)
 
     async def _embed(self, inputs: tuple[EmbedderInput, ...], client: str) -> bytes:
-        session_id, is_guest = SessionId(self._progress.request_id), bool(self._progress.client_key_id)
+        session_id, is_guest = session_id_for(handle_of(self._progress.request_id)), bool(self._progress.client_key_id)
         batch = EmbedRequest(session_id, self._model_id, inputs, client, self._request.priority, is_guest)
         data = b""
         async with trio.open_nursery() as nursery:

@@ -55,6 +55,8 @@ ACCESS: Mapping[str, ApiRole] = {
     "GET /models": ApiRole.GUEST,
     "GET /name": ApiRole.GUEST,
     "POST /page/failover": ApiRole.GUEST,
+    "DELETE /stored": ApiRole.GUEST,
+    "GET /stored": ApiRole.GUEST,
     "POST /tokenize": ApiRole.GUEST,
     "GET /v1/batches": ApiRole.GUEST,
     "POST /v1/batches": ApiRole.GUEST,

@@ -1,4 +1,4 @@
-// The section that shows the mesh's batches with their progress, and cancels them. It polls only while it is shown.
+// The section that shows the caller's batches and others' running ones, and cancels them. It polls only while it is shown.
 
 import { call } from "./api.js";
 import { ago, count, seconds, shortModel } from "./format.js";
@@ -19,7 +19,7 @@ export function Batches() {
   const { run, busy, failure } = useAction();
   const running = batches.filter((one) => one.status in RUNNING);
   const ended = batches.filter((one) => !(one.status in RUNNING)).slice(0, SHOWN_ENDED);
-  usePolled(`v1/batches?limit=10000&max_ended=${SHOWN_ENDED}`, (page) => setBatches(page.data), cancellations, running.length ? RUNNING_POLL_MS : undefined);
+  usePolled(`v1/batches?limit=10000&others=true&max_ended=${SHOWN_ENDED}`, (page) => setBatches(page.data), cancellations, running.length ? RUNNING_POLL_MS : undefined);
   if (batches.length === 0) return null;
 
   const cancel = (batch) => {
@@ -60,7 +60,7 @@ function Batch({ batch, cancel }) {
   </li>`;
 }
 
-/** The input file's name, which `meshinfer batch` sends, or the start of the id. */
+/** The input file's name, which `meshinfer batch` sends, or the start of the id. Only the sender gets the name. */
 function nameOf(batch) {
-  return batch.metadata?.name || batch.id.slice(0, 14);
+  return batch.metadata?.name || `${batch.id.slice(0, 14)}${batch.input_file_id ? "" : " of somebody else"}`;
 }

@@ -25,7 +25,18 @@ export function Keys() {
       setName("");
     });
   };
-  const remove = (key) => confirm(`Remove the key ${key} on all nodes?`) && run(async () => setOutcome(await call("DELETE", `keys/${encodeURIComponent(key)}`)));
+  const remove = (key) => {
+    if (!confirm(`Remove the key ${key} on all nodes?`)) return;
+    const path = `keys/${encodeURIComponent(key)}`;
+    run(async () => {
+      try {
+        setOutcome(await call("DELETE", path));
+      } catch (error) {
+        if (error.reason !== "has_data") throw error;
+        if (confirm(`${error.summary[0].toUpperCase()}${error.summary.slice(1)}. Remove it anyway?`)) setOutcome(await call("DELETE", `${path}?delete_data=true`));
+      }
+    });
+  };
   return html`<section class="keys">
     <h2>Keys for others</h2>
     <p>Such a key chats, embeds and lists models. It cannot change the mesh, and has its own prefix cache.</p>

@@ -146,9 +146,9 @@ def in_other_programs(url: str, api_key: str) -> list[dict[str, Any]]:
 
 
 def running_batches(url: str, api_key: str) -> list[dict[str, Any]]:
-    """The mesh's running batches."""
+    """The mesh's running batches. Those of others have handles in place of their ids."""
     with suppress(MeshinferError):  # they are unknown while the node has not met the others yet
-        return get(url, api_key, "/v1/batches", {"limit": 10_000, "max_ended": 0})["data"]
+        return get(url, api_key, "/v1/batches", {"limit": 10_000, "max_ended": 0, "others": True})["data"]
     return []
 
 

@@ -32,10 +32,7 @@ def clear_in_home(home: Path | None, model_id: str, *, on_mesh: bool) -> CacheAn
         else:
             privacy.clear(model_id)
 
-    answer = cache_in_home(home, clear_there, has_cleared=True)
-    if on_mesh and not model_id:
-        erase_batches(home)
-    return answer
+    return cache_in_home(home, clear_there, has_cleared=True)
 
 
 def is_between_meshes(home: Path | None) -> bool:
@@ -52,20 +49,6 @@ def is_between_meshes(home: Path | None) -> bool:
             own = load_or_make(settings.home, key_file=settings.mesh_key_file, open_mesh=settings.open_mesh)
             return own.source != "made" and all(key.mesh_id != last for key in (own.key, *own.earlier_keys))
     return False
-
-
-def stores_batches(home: Path | None) -> bool:
-    """Whether a home has files or batches, of any mesh."""
-    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
-
-    return CopyDatabase(settings_of(home).home / DIRECTORY).path.exists()
-
-
-def erase_batches(home: Path | None) -> None:
-    """Delete the files and batches of a home whose agent is not running. Raises NoRoom if the disk fails."""
-    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
-
-    CopyDatabase(settings_of(home).home / DIRECTORY).erase()
 
 
 def cache_in_home(

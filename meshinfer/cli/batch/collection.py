@@ -15,7 +15,7 @@ from meshinfer.cli.batch.jobs import (
     stored_jobs,
 )
 from meshinfer.cli.batch.mesh import BatchMesh
-from meshinfer.cli.batch.results import BatchSummary, failure_of, renewed, write_results
+from meshinfer.cli.batch.results import BatchSummary, failure_of, renewed, write_result_lines, write_results
 from meshinfer.cli.batch.waiting import counts_of, wait_for
 from meshinfer.cli.options import (
     home_or_default,
@@ -36,6 +36,9 @@ def unfinished_twin(job: TableJob, mesh: BatchMesh) -> TableJob | None:
 def collect_job(job: TableJob, mesh: BatchMesh, output: Path, *, as_json: bool) -> None:
     """Wait for the job, write its results, and then delete it here and in the mesh."""
     err.print(printable(f"Waiting for the results of {job.name}. After Ctrl-C, the batch goes on."), soft_wrap=True)
+    err.print(
+        f"If this laptop is lost, another gets them by the id {', '.join(job.batch_ids)}.", style="dim", soft_wrap=True
+    )
     try:
         with explained_disk("the results cannot be written", "free some disk space, or name another --output"):
             batches = wait_for(job.batch_ids, mesh.batches)
@@ -48,7 +51,7 @@ def collect_job(job: TableJob, mesh: BatchMesh, output: Path, *, as_json: bool) 
             summary = None if is_refused else write_results(mesh.batches(), job, batches, output)
     except NotFound as error:
         raise NotFound(
-            f"this mesh does not have the batch of {job.name}, which was collected, cleared or older than 7 days",
+            f"this mesh does not have the batch of {job.name}, which was collected, deleted or older than 7 days",
             do="pass the --api and --api-key with which it was started, or start it again",
         ) from error
     except (KeyboardInterrupt, MeshinferError):
@@ -59,6 +62,28 @@ def collect_job(job: TableJob, mesh: BatchMesh, output: Path, *, as_json: bool) 
     if summary is None:
         raise MeshinferError(f"the batch failed: {failure_of(batches)}")
     _report(job, summary, as_json=as_json)
+
+
+def collect_by_id(batch_id: str, mesh: BatchMesh, output: Path, *, as_json: bool) -> None:
+    """Wait for a batch whose input file this machine lacks, and write its results as the API has them.
+
+    The batch stays, because the laptop that started it may return and collect it as a table.
+    """
+    (batch,) = wait_for([batch_id], mesh.batches)
+    if not (batch["output_file_id"] or batch["error_file_id"]):
+        raise MeshinferError(f"the batch failed: {failure_of([batch])}")
+    with explained_disk("the results cannot be written", "free some disk space, or name another --output"):
+        path = write_result_lines(mesh.batches(), batch, output)
+    done, failed, total = counts_of([batch])
+    if as_json:
+        print_json({"output": str(path), "rows": total, "failed": failed})
+    else:
+        out.print(printable(str(path)), soft_wrap=True)
+    err.print(
+        f"{done - failed:,} of {total:,} rows are done. This machine lacks their input, so `custom_id` names each."
+    )
+    if failed:
+        raise typer.Exit(1)
 
 
 def _report(job: TableJob, summary: BatchSummary, *, as_json: bool) -> None:

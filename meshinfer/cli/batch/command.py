@@ -1,8 +1,9 @@
-"""`meshinfer batch`: start a batch for a table or for documents, and collect, list or cancel batches."""
+"""`meshinfer batch`: start a batch for a table or for documents, and collect, list, cancel or delete batches."""
 
 from __future__ import annotations
 
 import json
+import re
 import time
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -11,8 +12,10 @@ from typing import Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput
+from meshinfer.base.units import format_list
+from meshinfer.cli.agent_client import delete, get
 from meshinfer.cli.agents.agent_lookup import agent_url
-from meshinfer.cli.batch.collection import collect_job, say_how_to_return, unfinished_twin
+from meshinfer.cli.batch.collection import collect_by_id, collect_job, say_how_to_return, unfinished_twin
 from meshinfer.cli.batch.inputs import batch_model, documents_in, files_and_prompt
 from meshinfer.cli.batch.jobs import (
     TableJob,
@@ -30,6 +33,7 @@ from meshinfer.cli.batch.template import names_in
 from meshinfer.cli.batch.validation import checked_delimiter, checked_encoding, output_for, prompt_text
 from meshinfer.cli.batch.waiting import counts_of
 from meshinfer.cli.batch.workbook_table import is_workbook, store_sheet
+from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.conversation.attachments import has_vision, whole_path
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.options import (
@@ -54,6 +58,7 @@ meshinfer batch qwen3-4b reviews.xlsx "Summarise: {text}"
 meshinfer batch qwen3-4b *.pdf "What is the total?"
 ```
 """
+_BATCH_ID = re.compile(r"batch_[0-9a-f]{32}")
 
 app = App(
     rich_markup_mode="markdown",
@@ -259,8 +264,14 @@ def collect(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Wait for a batch that this machine started, and write its results."""
+    """Wait for a batch, and write its results. With its id, any laptop gets them, as JSON Lines."""
     jobs = jobs_named(batch, home_or_default(home))
+    if not jobs and batch and _BATCH_ID.fullmatch(batch):
+        mesh = BatchMesh.provided(api, home, api_key)
+        if mesh.batches().find([batch]):
+            check_writable(path := (output or Path("batch.results.jsonl")).absolute())
+            collect_by_id(batch, mesh, path, as_json=as_json)
+            return
     if not jobs:
         raise BadInput(
             f"no batch {f'for {batch} ' if batch else ''}waits to be collected on this machine",
@@ -280,7 +291,7 @@ def collect(
 def list_batches(
     home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
 ) -> None:
-    """List the mesh's batches, with the input files of those that this machine can collect."""
+    """List your batches with their input files, and the running batches of others."""
     sources = {each: job.source for job in stored_jobs(home_or_default(home)) for each in job.batch_ids}
     batches = BatchApi(agent_url(api, home), api_key).all()
     if as_json:
@@ -301,7 +312,7 @@ def list_batches(
             batch.get("waiting_for") or batch["status"].replace("_", " "),
             f"{done:,} of {total:,}",
             f"{failed:,}",
-            sources.get(batch["id"], ""),
+            sources.get(batch["id"], "" if batch["input_file_id"] else "(somebody else's)"),
         )
     out.print(table, crop=False)
 
@@ -310,26 +321,79 @@ def list_batches(
 def cancel(batch: _Batch = None, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "") -> None:
     """Cancel a batch. The results of its finished rows can still be collected."""
     jobs = jobs_named(batch, home_or_default(home))
-    unknown = BadInput(
-        f"there is no batch {batch}" if batch else "no batch was started on this machine",
-        do="name one of those that `meshinfer batch list` shows",
-    )
     if not (jobs or batch):
-        raise unknown
+        raise _unknown(batch)
     mesh = BatchMesh.provided(api, home, api_key)
-    is_running = {each["id"]: not has_ended(each) for each in mesh.batches().all()}
+    named = [each for job in jobs for each in job.batch_ids] or [str(batch)]
+    is_running = {each["id"]: not has_ended(each) for each in mesh.batches().find(named)}
     jobs = [job for job in jobs if any(map(is_running.get, job.batch_ids))] or jobs[-1:]
     if len(jobs) > 1:
         raise _ambiguous(jobs)
-    batch_ids = jobs[0].batch_ids if jobs else (str(batch),)
+    batch_ids = jobs[0].batch_ids if jobs else tuple(is_running)
     if is_running.keys().isdisjoint(batch_ids):
-        raise unknown
+        raise _unknown(batch)
     running = [*filter(is_running.get, batch_ids)]
     for batch_id in running:
         mesh.batches().cancel(batch_id)
     err.print("The batch is cancelled." if running else "The batch has already ended.")
     if jobs:
         err.print_command(f"To write the finished rows: {mesh.command('collect', batch_ids[0])}")
+
+
+@app.command("rm")
+def remove(
+    batch: Annotated[
+        str | None,
+        typer.Argument(metavar="BATCH", help="The input file or folder, or an id from `meshinfer batch list`."),
+    ] = None,
+    is_all: Annotated[
+        bool, typer.Option("--all", help="All your uploaded files, batches and stored responses. It asks first.")
+    ] = False,
+    yes: YesOption = False,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+) -> None:
+    """Delete a batch with its results on all laptops, or everything that you have stored there."""
+    if bool(batch) == is_all:
+        raise typer.BadParameter("name either a batch or --all", param_hint="BATCH")
+    jobs, mesh = jobs_named(batch, home_or_default(home)), BatchMesh.provided(api, home, api_key)
+    if is_all:
+        _remove_all(jobs, mesh, yes=yes)
+        return
+    if len(jobs) > 1:
+        raise _ambiguous(jobs)
+    found = mesh.batches().find(jobs[0].batch_ids if jobs else [str(batch)])
+    if not (found or jobs):
+        raise _unknown(batch)
+    for each in found:  # a program's input file may serve other batches too
+        mesh.batches().delete(each, with_input=bool(jobs))
+    for job in jobs:
+        job.forget()
+    err.print("Deleted the batch and its results." if found else "This mesh lacks the batch. Deleted its record here.")
+
+
+def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
+    if not (stored := get(mesh.url, mesh.api_key, "/stored")["own"]["summary"]):
+        err.print("You have stored nothing in this mesh.")
+        return
+    # The other jobs belong to another key or mesh.
+    jobs = [job for job in jobs if mesh.batches().find(job.batch_ids)]
+    if not yes:
+        what = f"your {stored}" + (f", with the results of {format_list(job.name for job in jobs)}" if jobs else "")
+        confirm(f"--all deletes {what}", f"Delete {what}?")
+    deleted = delete(mesh.url, mesh.api_key, "/stored")["summary"]
+    for job in jobs:
+        mesh.batches().discard(job.batch_ids)  # an earlier release may not have recorded their sender
+        job.forget()
+    err.print(f"Deleted {deleted or 'nothing'}.")
+
+
+def _unknown(batch: str | None) -> BadInput:
+    return BadInput(
+        f"there is no batch {batch}" if batch else "no batch was started on this machine",
+        do="name one of those that `meshinfer batch list` shows",
+    )
 
 
 def _ambiguous(jobs: list[TableJob]) -> BadInput:

@@ -202,6 +202,13 @@ def stored_jobs(home: Path) -> list[TableJob]:
     return jobs
 
 
+def forget_jobs(home: Path) -> None:
+    with explained_disk(
+        "the batches' copies of their input cannot be deleted", "end any `meshinfer batch`, and try again"
+    ):
+        remove_tree(_jobs_directory(home))
+
+
 def jobs_named(name: str | None, home: Path) -> list[TableJob]:
     """The stored jobs with this input file or batch id, or all without a name."""
     jobs = stored_jobs(home)

@@ -81,8 +81,13 @@ def write_results(api: BatchApi, job: TableJob, batches: Sequence[BatchFacts], o
                     summary.first_error = summary.first_error or result.error
                 yield result
 
-        summary.output = str(_write_new(output, job, lambda file: job.write(file, output, results())))
+        summary.output = str(_write_new(output, job.source, lambda file: job.write(file, output, results())))
     return summary
+
+
+def write_result_lines(api: BatchApi, batch: BatchFacts, output: Path) -> Path:
+    """Write a batch's error file and output file as they are, into one new file. Returns its path."""
+    return _write_new(output, None, lambda file: _download_lines(api, [batch], file))
 
 
 def failure_of(batches: Sequence[BatchFacts]) -> str:
@@ -140,6 +145,10 @@ def _download(api: BatchApi, job: TableJob, batches: Sequence[BatchFacts], store
     """Fill `store` with the results of the job's earlier batches, and then of these. A row's last line counts."""
     with suppress(FileNotFoundError), Path(job.directory, _KEPT_NAME).open("rb") as kept:
         shutil.copyfileobj(kept, store)
+    _download_lines(api, batches, store)
+
+
+def _download_lines(api: BatchApi, batches: Sequence[BatchFacts], store: IO[bytes]) -> None:
     for file_id in filter(None, (batch.get(key) for batch in batches for key in ("error_file_id", "output_file_id"))):
         store.writelines(api.content(file_id))
 
@@ -167,11 +176,11 @@ def _temporary_name(output: Path) -> Path:
     return output.with_name(f".meshinfer-{os.urandom(6).hex()}.tmp")
 
 
-def _write_new(output: Path, job: TableJob, write: Callable[[BinaryIO], None]) -> Path:
-    """Write a complete file under the first free name. Who cannot read the input cannot read it either."""
+def _write_new(output: Path, source: str | None, write: Callable[[BinaryIO], None]) -> Path:
+    """Write a complete file under the first free name. Who cannot read `source` cannot read it either."""
     mode, temporary = 0o600, _temporary_name(output)
     with suppress(OSError):
-        mode |= Path(job.source).stat().st_mode & 0o666
+        mode |= Path(source).stat().st_mode & 0o666 if source else 0
     try:
         temporary.touch(mode, exist_ok=False)
         with temporary.open("wb") as file:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput, MeshinferError, NotFound
 from meshinfer.cli import agent_client
 from meshinfer.cli.batch.jobs import TableJob
 from meshinfer.cli.conversation.attachments import text_part
@@ -57,14 +57,29 @@ class BatchApi:
         return agent_client.get(self.url, self.api_key, _path(batch_id))
 
     def all(self) -> list[BatchFacts]:
-        """All batches, the newest first."""
+        """The caller's batches and others' running ones, the newest first."""
         batches: list[BatchFacts] = []
         while True:
             after = {"after": batches[-1]["id"]} if batches else {}
-            page = agent_client.get(self.url, self.api_key, "/v1/batches", {"limit": 100, **after})
+            page = agent_client.get(self.url, self.api_key, "/v1/batches", {"limit": 100, "others": True, **after})
             batches += page["data"]
             if not (page["data"] and page["has_more"]):
                 return batches
+
+    def find(self, batch_ids: Sequence[str]) -> list[BatchFacts]:
+        """Those of these batches that exist. Unlike `all`, this also finds what another laptop has sent."""
+        found: list[BatchFacts] = []
+        for batch_id in batch_ids:
+            with suppress(NotFound):
+                found.append(self.get(batch_id))
+        return found
+
+    def delete(self, batch: BatchFacts, *, with_input: bool) -> None:
+        """Stop a batch, and delete it with its results."""
+        agent_client.delete(self.url, self.api_key, _path(batch["id"]))
+        if with_input:
+            with suppress(NotFound):  # it expires before the results
+                agent_client.delete(self.url, self.api_key, f"/v1/files/{batch['input_file_id']}")
 
     def cancel(self, batch_id: str) -> BatchFacts:
         return agent_client.post(self.url, self.api_key, f"{_path(batch_id)}/cancel", {})
@@ -87,9 +102,7 @@ class BatchApi:
         """Stop batches, and delete them with their files. What a failure leaves behind expires by itself."""
         for batch_id in batch_ids:
             with suppress(MeshinferError):
-                batch = self.get(batch_id)
-                agent_client.delete(self.url, self.api_key, _path(batch_id))
-                agent_client.delete(self.url, self.api_key, f"/v1/files/{batch['input_file_id']}")
+                self.delete(self.get(batch_id), with_input=True)
 
 
 def _path(batch_id: str) -> str:

@@ -21,14 +21,7 @@ from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.units import format_bytes, format_layers, format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
 from meshinfer.cli.agents.agent_lookup import agent_url, home_names, mesh_names
-from meshinfer.cli.agents.home_cache import (
-    cache_in_home,
-    clear_in_home,
-    erase_batches,
-    is_between_meshes,
-    own_node_name,
-    stores_batches,
-)
+from meshinfer.cli.agents.home_cache import cache_in_home, clear_in_home, is_between_meshes, own_node_name
 from meshinfer.cli.configuration.settings_file import VARIABLES, store
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption, home_or_default, model_name
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, with_home
@@ -46,8 +39,6 @@ app = App(rich_markup_mode="markdown")
 _STATES = {"on": "on", "off_for_node": "off", "off_for_mesh": "off for the mesh"}
 _FOLLOW_LATER = "No agent runs here. The other nodes follow when this one joins them again."
 _ONLY_HERE = "This laptop has not run in its new mesh yet, so no other laptop is cleared."
-_BATCHES_DELETED = "The mesh's batches and their results were deleted too."
-_OWN_BATCHES_DELETED = "This laptop's files and batches were deleted too. Only those that another laptop has remain."
 
 _MeshOption = Annotated[bool, typer.Option("--mesh", help="For all nodes, also those that are away or join later.")]
 
@@ -112,10 +103,12 @@ def clear(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Delete the prefix cache and all batches on all nodes. Nodes that are away delete theirs when they return."""
+    """Delete the prefix cache on all nodes. Nodes that are away delete theirs when they return.
+
+    Files, batches and stored responses stay. `meshinfer batch rm --all` deletes yours.
+    """
     target = _target(api, api_key, home)
     model_id = model and _cached_model(target, model)
-    had_batches = not (model or node) and _has_batches(target)
     if target.url:
         answer = delete(target.url, api_key, f"/cache?{urlencode(given(model=model_id, node=node))}")
     elif node not in {None, own_node_name(home)}:
@@ -127,12 +120,9 @@ def clear(
         return
     of_model = f" of {model_id}" if model_id else ""
     err.print(printable(f"Cleared the prefix cache{of_model} on {_named(answer)}{_freed(answer)}."), soft_wrap=True)
-    is_only_here = target.url is None and is_between_meshes(home)
-    if had_batches:
-        _note(_OWN_BATCHES_DELETED if is_only_here else _BATCHES_DELETED, home, "yellow")
     _warn_of_unreached(answer, "" if node else " Its cache is cleared when it is back.")
     if target.url is None and node is None:
-        _note(_ONLY_HERE if is_only_here else _FOLLOW_LATER, home)
+        _note(_ONLY_HERE if is_between_meshes(home) else _FOLLOW_LATER, home)
 
 
 @app.command()
@@ -143,7 +133,10 @@ def off(
     api_key: ApiKeyOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Delete this node's cache and batches on disk, and keep the cache off. No node stores this node's requests."""
+    """Delete this node's cache on disk, and keep it off. No node stores this node's requests.
+
+    The node takes no new files, batches or copies of responses. Those that it has stay.
+    """
     _switch(_target(api, api_key, home), on=False, of_mesh=mesh, as_json=as_json)
 
 
@@ -160,7 +153,7 @@ def on(
 
 
 def _switch(target: _Target, *, on: bool, of_mesh: bool, as_json: bool) -> None:
-    home, had_batches = target.home, not on and _has_batches(target)
+    home = target.home
 
     def switch(privacy: CachePrivacy) -> None:
         if of_mesh:
@@ -175,15 +168,11 @@ def _switch(target: _Target, *, on: bool, of_mesh: bool, as_json: bool) -> None:
         raise BadInput("this laptop has not run in its new mesh yet", do="run `meshinfer up` first")
     else:
         answer = cache_in_home(home, switch, has_cleared=not on)
-        if not on:
-            erase_batches(home)
     if as_json:
         print_json(answer)
         return
     where = "the mesh" if of_mesh else _named(answer)
     err.print(printable(f"Switched the cache on disk {'on' if on else 'off'} for {where}{_freed(answer)}."))
-    if had_batches:
-        _note(_BATCHES_DELETED if of_mesh else _OWN_BATCHES_DELETED, home, "yellow")
     _warn_of_unreached(answer, " It follows when it is back.")
     if on and not answer["mesh_enabled"]:
         _note("It is still off for the mesh. `meshinfer cache on --mesh` switches it on.", home, "yellow")
@@ -191,7 +180,7 @@ def _switch(target: _Target, *, on: bool, of_mesh: bool, as_json: bool) -> None:
         if node["state"] == "off_for_node":
             _note(f"{node['name']} stays off until `meshinfer cache on` there.", home)
     if not on and not of_mesh:
-        _note("Other nodes keep what they have stored. `meshinfer cache clear` deletes that.", home)
+        _note("Other nodes keep their caches. `meshinfer cache clear` deletes those.", home)
     if not of_mesh and os.environ.get(variable := VARIABLES.get("disk_cache", "")):
         _note(f"{variable} is set, and overrides this at the next start.", home, "yellow")
     if target.url is None and of_mesh:
@@ -207,12 +196,6 @@ def _target(api: str | None, api_key: str, home: Path | None) -> _Target:
             raise
         return _Target(None, api_key, home)
     return _Target(url, api_key, home)
-
-
-def _has_batches(target: _Target) -> bool:
-    if target.url is None:
-        return stores_batches(target.home)
-    return any(get(target.url, target.api_key, path, {"limit": 1})["data"] for path in ("/v1/batches", "/v1/files"))
 
 
 def _cached_model(target: _Target, name: str) -> str:

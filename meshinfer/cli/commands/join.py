@@ -50,8 +50,9 @@ def join(
     joined = mesh_key.join(place, " ".join(code))
     assert joined.code is not None
     warn_of_wsl_nat()
-    if before not in {None, joined.code}:
+    if before and before != joined.code:
         _say_what_stays(place, home)
+        _keep_way_back(place, home, before.reveal())
     if (url := api_of(place)) and _agents_invitation(place).get("join_code") == joined.code.reveal():
         err.print("Stored. The running agent is already in this mesh.")
         _report_others(url, home, joined.addresses)
@@ -77,7 +78,6 @@ def _say_what_stays(place: Path, home: Path | None) -> None:
     from meshinfer.base.units import format_bytes
     from meshinfer.cli.agents.agent_lookup import store_of
     from meshinfer.models.hidden_copies import HIDDEN_DIRECTORY, copies_for_mesh
-    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
     from meshinfer.serving.records.files import last_mesh_id, read_records, was_received
     from meshinfer.system.files import sizes_below
     from meshinfer.wire.model_records import OWN
@@ -99,13 +99,26 @@ def _say_what_stays(place: Path, home: Path | None) -> None:
             f"{store.root / HIDDEN_DIRECTORY}; delete that folder if the laptop will not return."
         )
         err.print(Text(text), style="yellow", soft_wrap=True)
+
+
+def _keep_way_back(place: Path, home: Path | None, code: str) -> None:
+    """Keep the last mesh's code if the home has files or batches. Without it, a lone laptop could never read them."""
+    from meshinfer.serving import other_meshes
+    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
+    from meshinfer.transport.mesh_key import key_of
+    from meshinfer.transport.secret_files import write_secret
+
     if CopyDatabase(place / DIRECTORY).path.exists():
-        text = (
-            "If this is another mesh, it gets none of this laptop's files and batches. They stay hidden here until the "
-            "laptop returns to their mesh, or they expire. To delete them, run `meshinfer cache off`, then "
-            "`meshinfer cache on`."
+        write_secret(
+            path := place / other_meshes.DIRECTORY / key_of(code).mesh_id / "join-code",
+            f"{code}\n".encode(),
+            replace=True,
         )
-        err.print(with_home(text, home), style="yellow", soft_wrap=True)
+        text = (
+            "If this is another mesh, it gets none of this laptop's files and batches. They stay hidden here until they "
+            f"expire. To get them, join the last mesh again, with the code in {path}. `meshinfer leave --wipe` deletes them."
+        )
+        err.print(Text(with_home(text, home)), style="yellow", soft_wrap=True)
 
 
 def _agents_invitation(home: Path) -> InvitationAnswer | dict[str, str]:

@@ -9,9 +9,10 @@ from urllib.parse import quote
 
 import typer
 
-from meshinfer.base.errors import BadInput
+from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.agent_client import delete, get, post
 from meshinfer.cli.agents.agent_lookup import agent_url
+from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption
 from meshinfer.cli.output.access_texts import NAME_RISK, TUNNEL_RISK
 from meshinfer.cli.output.mesh_texts import warn_of_late_removal
@@ -86,12 +87,24 @@ def list_keys(
 
 @app.command()
 def remove(
-    name: _Name, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+    name: _Name,
+    yes: YesOption = False,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
 ) -> None:
-    """Remove a key on all nodes."""
+    """Remove a key on all nodes, with its files, batches and stored responses. It asks first if there are any."""
     if "/" in name or not name.strip(". "):  # such a name would change the request's URL path
         raise BadInput(f"there is no key named {name!r}", do="`meshinfer keys list` shows the names")
-    answer = delete(agent_url(api, home), api_key, f"/keys/{quote(name, safe='')}")
+    url, path = agent_url(api, home), f"/keys/{quote(name, safe='')}"
+    try:
+        answer = delete(url, api_key, f"{path}?delete_data={str(yes).lower()}")
+    except Refused as error:
+        if error.reason != "has_data":
+            raise
+        confirm(error.what, f"{error.what[0].upper()}{error.what[1:]}. Remove it anyway?")
+        answer = delete(url, api_key, f"{path}?delete_data=true")
     if as_json:
         print_json(answer)
         return

@@ -3,20 +3,34 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from meshinfer.base.errors import MeshinferError, Refused
-from meshinfer.cli.agent_client import answer_of, explained_errors, http_client
+from meshinfer.base.units import format_list
+from meshinfer.cli.agent_client import answer_of, explained_errors, get, http_client
+from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.options import ApiKeyOption, HomeOption, home_or_default
 from meshinfer.cli.output.mesh_texts import warn_of_models
 from meshinfer.cli.output.terminal import err
-from meshinfer.transport.home_lock import agent_runs, api_of
+from meshinfer.transport.home_lock import agent_runs, api_of, one_agent
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
 _PREVIEW_SECONDS = 5.0
 
 
-def leave(home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
+def leave(
+    home: HomeOption = None,
+    api_key: ApiKeyOption = "",
+    wipe: Annotated[
+        bool,
+        typer.Option("--wipe", help="Then delete this laptop's prefix cache, files and batches, whoever sent them."),
+    ] = False,
+    yes: YesOption = False,
+) -> None:
     """End this node's agent, after its layers have moved to other nodes and its clients' responses have finished.
 
     The same as Ctrl-C in the terminal of `meshinfer up`. If the agent is already leaving, this command only waits for
@@ -25,13 +39,53 @@ def leave(home: HomeOption = None, api_key: ApiKeyOption = "") -> None:
     from meshinfer.cli.agents.background import end_agent
 
     place = home_or_default(home)
+    if wipe and not yes:
+        _confirm_wipe(place, api_key)
     if url := api_of(place):
         # Ignore errors here, because an agent that hangs or is already leaving must still be stopped.
         with suppress(MeshinferError), explained_errors(url), http_client(url, api_key) as client:
             if len(answer_of(client.get("/topology", timeout=_PREVIEW_SECONDS), url)["nodes"]) > 1:
                 warn_of_models(answer_of(client.get("/pause", timeout=_PREVIEW_SECONDS), url), "this laptop")
-    end_agent(place)
-    err.print("Left.")
+    if not wipe or agent_runs(place):
+        end_agent(place)
+        err.print("Left.")
+    if wipe:
+        _wipe(place)
+
+
+def _confirm_wipe(place: Path, api_key: str) -> None:
+    """Ask before a wipe, unless it would delete only the cache."""
+    from meshinfer.cli.batch.jobs import stored_jobs
+    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
+
+    losses, only_here = list[str](), None
+    if url := api_of(place):
+        with suppress(MeshinferError):
+            only_here = get(url, api_key, "/stored")["only_here"]["summary"]
+    if CopyDatabase(place / DIRECTORY).path.exists():
+        losses.append("this laptop's copies of everybody's files and batches, also of other meshes")
+    if jobs := stored_jobs(place):
+        losses.append(f"what `meshinfer batch collect` needs for {format_list(job.name for job in jobs)}")
+    if only_here:
+        losses.append(f"the only present copy of {only_here}")
+    if losses:
+        what = "; ".join(losses) + (". Other laptops may have no copy" if only_here is None else "")
+        confirm(f"--wipe deletes {what}", f"This deletes {what}. Go on?")
+
+
+def _wipe(place: Path) -> None:
+    from meshinfer.cli.agents.home_cache import clear_in_home
+    from meshinfer.cli.batch.jobs import forget_jobs
+    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
+    from meshinfer.topology.cache_rules import ALL_MODELS
+
+    if not place.is_dir():
+        raise Refused(f"{place} is no agent's home", do="name the home with --home")
+    with one_agent(place):  # an agent that started meanwhile would write its copies again
+        CopyDatabase(place / DIRECTORY).erase()
+        forget_jobs(place)
+        clear_in_home(place, ALL_MODELS, on_mesh=False)
+    err.print("Deleted this laptop's prefix cache, files and batches. Its models, settings and chats stay.")
 
 
 def restart(home: HomeOption = None) -> None:

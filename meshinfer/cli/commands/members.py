@@ -13,12 +13,12 @@ from meshinfer.base.errors import BadInput, MeshinferError, NotFound
 from meshinfer.base.units import format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, request_and_wait
 from meshinfer.cli.agents.agent_lookup import agent_url
+from meshinfer.cli.confirmation import YesOption, ask, confirm
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, JsonOption, duration
 from meshinfer.cli.output.mesh_texts import warn_of_late_removal, warn_of_models
 from meshinfer.cli.output.terminal import err, print_json, printable, warn, with_home
 from meshinfer.system.terminal import is_terminal
 
-_YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")]
 _MOVING = "moving layers to other nodes, finishing responses …"
 
 
@@ -27,7 +27,7 @@ def pause(
         float | None,
         typer.Argument(metavar="DURATION", parser=duration, help="Such as 30m or 2h. Without it: until `resume`."),
     ] = None,
-    yes: _YesOption = False,
+    yes: YesOption = False,
     home: HomeOption = None,
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
@@ -39,7 +39,7 @@ def pause(
     url = agent_url(api, home)
     before = get(url, api_key, "/pause")
     if not before["paused"] and warn_of_models(before, "this laptop") and not yes and is_terminal(sys.stdin):
-        _confirm("Pause anyway?")
+        ask("Pause anyway?")
     with err.status(_MOVING):
         answer = request_and_wait(url, api_key, "PUT", "/pause", given(seconds=seconds))
     if as_json:
@@ -63,7 +63,7 @@ def resume(
 def remove(
     node: Annotated[str, typer.Argument(metavar="NODE", help="The laptop's name, or the end of its id.")],
     now: Annotated[bool, typer.Option("--now", help="Do not wait for it to hand its layers and files over.")] = False,
-    yes: _YesOption = False,
+    yes: YesOption = False,
     home: HomeOption = None,
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
@@ -81,9 +81,9 @@ def remove(
     warn_of_models(preview, preview["name"])
     if not yes:
         warn_of_late_removal(preview.get("other_releases", ()), preview["name"])
-        if not is_terminal(sys.stdin):
-            raise BadInput(f"removing {preview['name']} changes the join code", do="confirm that with --yes")
-        _confirm(f"Remove {preview['name']} and change the join code?")
+        confirm(
+            f"removing {preview['name']} changes the join code", f"Remove {preview['name']} and change the join code?"
+        )
     with err.status(_MOVING if preview["is_present"] and not now else "changing the key …"):
         answer = request_and_wait(url, api_key, "DELETE", f"/members/{preview['node_id']}{'?now=true' * now}")
     if as_json:
@@ -101,11 +101,6 @@ def remove(
         warn(f"No other laptop took {only_copies} files, batches or responses. They stay only on {answer['name']}.")
     if answer["need_code"]:
         warn(f"Run `meshinfer join CODE` on {', '.join(answer['need_code'])}, with the new code.")
-
-
-def _confirm(question: str) -> None:
-    if not typer.confirm(printable(question), err=True):
-        raise typer.Exit(1)
 
 
 def _say(text: str, home: Path | None) -> None:

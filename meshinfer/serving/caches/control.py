@@ -11,7 +11,7 @@ node's cache state to its own card.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial, reduce
 from pathlib import Path
@@ -23,7 +23,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.caches.privacy import CachePrivacy, CacheReport
 from meshinfer.caches.store import BlockStore
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.topology.cache_rules import ALL_MODELS, CacheRules
+from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import CACHE, CacheRequest
 
@@ -53,8 +53,6 @@ class CacheControl:
         self._changing = trio.Lock()
         self.save_switch: Callable[[bool], None] = partial(this_node.save_setting, "disk_cache")
         """Saves this node's `disk_cache` setting. The call blocks, and may raise a MeshinferError."""
-        self.on_erase: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """Called after this node's own user has cleared everything, or switched the cache off."""
         self._privacy.enforce()  # Apply the saved cache rules to the store before any runner starts.
         self._announce()
         this_node.transport.serve(CACHE, self._on_request)
@@ -84,10 +82,10 @@ class CacheControl:
             cards = self._this_node.mesh.topology().by_id
             machine = [each for each, card in cards.items() if card.machine_id == cards[node].machine_id]
             return await self._ask(machine, model_id, CLEAR_SECONDS)
-        return await self._decide(self._known_rules().cleared(model_id, _now_ms()), erases=model_id == ALL_MODELS)
+        return await self._decide(self._known_rules().cleared(model_id, _now_ms()))
 
     async def switch_mesh(self, *, on: bool) -> CacheReports:
-        return await self._decide(self._known_rules().switched(on=on, now_ms=_now_ms()), erases=not on)
+        return await self._decide(self._known_rules().switched(on=on, now_ms=_now_ms()))
 
     async def switch_node(self, *, on: bool) -> CacheReports:
         """Switch this node's disk cache on or off, and save the setting. Other nodes cannot change it."""
@@ -100,18 +98,14 @@ class CacheControl:
             return []
 
         await self._change(switch)
-        if not on:
-            await self.on_erase()
         return await self.reports((self._this_node.node_id,))
 
     def _known_rules(self) -> CacheRules:
         cards = self._this_node.mesh.topology().nodes
         return reduce(CacheRules.merged, {card.cache_rules for card in cards}, self._privacy.rules)
 
-    async def _decide(self, rules: CacheRules, *, erases: bool) -> CacheReports:
+    async def _decide(self, rules: CacheRules) -> CacheReports:
         await self._adopt(rules, is_own=True)
-        if erases:
-            await self.on_erase()
         return await self._ask(tuple(self._this_node.mesh.topology().by_id), None, CLEAR_SECONDS)
 
     async def _adopt(self, rules: CacheRules, *, is_own: bool = False) -> None:

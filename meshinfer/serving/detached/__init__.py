@@ -5,5 +5,5 @@ replication, limits and tombstones. So it is stored as a journal that has alread
 `request_id` may stand for a file.
 
 Read `journal` first, then `ledger`, which makes the decisions. `requests` carries them out on one node, and
-`replication` in the mesh. `storage` keeps the copies in memory or on disk.
+`replication` in the mesh. `storage` keeps the copies in memory or on disk, and `ownership` says whose they are.
 """

@@ -3,7 +3,7 @@
 state of the file     reading              writing
 ────────────────────  ───────────────────  ───────────────────────────────────────────────
 current               by SQL               one transaction
-of release 0.8.0      by SQL               a rebuild, since it may contain deleted bytes
+of an older release   by SQL               a rebuild, since it may contain deleted bytes
 damaged               from its raw pages   a rebuild, which replaces it
 newer, or unreadable  nothing              refused; only `erase` touches it
 """
@@ -27,8 +27,8 @@ from meshinfer.system.files import exclude_from_backups, move, remove, sync
 from meshinfer.system.privacy import make_private_directory
 
 DIRECTORY = "batches"
-_VERSION = 1
-"""The schema version, stored as the file's `user_version`; release 0.8.0 left it at 0.
+_VERSION = 2
+"""The schema version, stored as the file's `user_version`; releases 0.8.0 and 0.9.0 have 0 and 1.
 
 Increment it with any format change that this release would misread.
 """
@@ -194,7 +194,7 @@ class CopyDatabase:
             with closing(_connect(self.path)) as database:
                 if (version := database.execute("PRAGMA user_version").fetchone()[0]) > _VERSION:
                     what = "this laptop's files and batches were stored by a later release"
-                    do = "update meshinfer, or delete them with `meshinfer cache clear` on this laptop"
+                    do = "update meshinfer, or delete them with `meshinfer leave --wipe` on this laptop"
                     self.refusal = NoRoom(what, do=do, reason="disk")
                 if self.refusal:
                     return rows

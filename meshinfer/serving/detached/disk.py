@@ -23,6 +23,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, format_bytes
 from meshinfer.serving.detached.database import CopyDatabase, JournalRow, SavedRows
 from meshinfer.serving.detached.journal import Journal, PartPool, ValuePart
+from meshinfer.serving.detached.ownership import with_known_laptop
 from meshinfer.serving.detached.store import MAX_COPIES, CopyStore, HolderState, RequestCopy
 from meshinfer.wire.detached import JournalUpdate, JournalVersion, RequestHeader
 
@@ -56,6 +57,7 @@ class _Mark(NamedTuple):
     version: JournalVersion
     mesh_id: str | None
     erased: frozenset[int]
+    header: RequestHeader
 
 
 class _Saved(NamedTuple):
@@ -229,7 +231,7 @@ class DiskStore(CopyStore):
         rows, saved = list[JournalRow](), dict[str, _Saved]()
         for mesh_id, copy in copies:
             journal, old = copy.journal, before.get(copy.request_id)
-            mark = _Mark(journal, journal.usable, copy.version, mesh_id, journal.erased)
+            mark = _Mark(journal, journal.usable, copy.version, mesh_id, journal.erased, copy.header)
             if old and old.mark == mark:
                 continue
             start, checksum = (old.mark.length, old.checksum) if old and old.mark.journal is journal else (0, 0)
@@ -312,10 +314,11 @@ class DiskStore(CopyStore):
         if not is_usable:
             journal.close()
             return False
-        copy = RequestCopy(state.header, state.version, journal, state.touched_at, is_origin=False, is_own=state.is_own)
+        header = with_known_laptop(state.header, state.version)
+        copy = RequestCopy(header, state.version, journal, state.touched_at, is_origin=False, is_own=state.is_own)
         copy.holders, copy.released = {node: HolderState() for node in state.holders}, journal.usable
         if journal.usable == len(data):
-            mark = _Mark(journal, len(data), copy.version, state.mesh_id, state.erased)
+            mark = _Mark(journal, len(data), copy.version, state.mesh_id, state.erased, state.header)
             self._saved[request_id] = _Saved(mark, zlib.crc32(data), frozenset(journal.parts))
         journal.drop_unusable()
         if is_foreign:

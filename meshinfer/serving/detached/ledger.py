@@ -48,8 +48,6 @@ ARRIVAL_SECONDS = 60.0
 """A partly received copy is dropped after this long without an update, because its origin must have dropped it."""
 _RETURN_SECONDS = 60.0
 """How long a client that has read another version is told to retry, while an absent laptop may have that version."""
-_CLEARED_SECONDS = 60.0
-"""A response that runs while the cache is cleared stays this long after its end, for its reader."""
 _WANTED_PARTS = 128
 """Maximum number of parts that one acknowledgement asks for. They take 2.3 KB of it."""
 _REFUSED = JournalAck("refused")
@@ -77,6 +75,7 @@ class CopyLedger:
         """Add a request of this node's client."""
         if old := self.store.get(header.request_id):
             self.drop(old)
+        header = replace(header, laptop_id="" if header.client_key_id else view.node_id)
         version, journal = JournalVersion(1, view.node_id, view.incarnation), self._new_journal(header)
         copy = RequestCopy(header, version, journal, view.wall_time, is_origin=True, is_copied=is_copied)
         copy.is_own = not header.client_key_id
@@ -88,6 +87,7 @@ class CopyLedger:
         return copy
 
     def acknowledged(self, copy: RequestCopy, ack: JournalAck, view: CopyView) -> None:
+        copy.learn_laptop(ack.laptop_id)
         if ack.is_read:
             copy.read_at = view.now
         for node in ack.unlisted:
@@ -199,8 +199,10 @@ class CopyLedger:
             return _REFUSED
         incoming, length = self.incoming.get(header.request_id) or (None, 0)
         holds_for_others = privacy.stores_cache and not view.is_departing
-        if privacy.ends_arrival(header) or not (own or incoming or holds_for_others or is_awaited):
+        if privacy.forbids(header) or not (own or incoming or holds_for_others or is_awaited):
             return _REFUSED
+        if own:
+            own.learn_laptop(header.laptop_id)
         if any(each and each.version > update.version for each in (own, incoming)):
             if own and own.is_origin:
                 self._add_holder(own, peer)
@@ -477,27 +479,23 @@ class CopyLedger:
         if name_of(tombstone) in self.tombstones:
             return
         self.tombstones.add(tombstone, view.wall_time)
-        request_id, nodes = request_of_result_file(tombstone.request_id) or tombstone.request_id, self._neighbours(view)
-        if incoming := self.incoming.get(request_id):
-            self._erase_results(request_id, incoming[0].journal)
-            if self.tombstones.covering(incoming[0].header):
-                self._drop_incoming(request_id)
-        if copy := self.store.get(request_id):
+        handle, nodes = request_of_result_file(tombstone.handle) or tombstone.handle, self._neighbours(view)
+        for arriving in [each for each, _ in self.incoming.values() if each.header.handle == handle]:
+            self._erase_results(arriving.request_id, arriving.journal)
+            if self.tombstones.covering(arriving.header):
+                self._drop_incoming(arriving.request_id)
+        if copy := self.store.with_handle(handle):
             nodes |= self.peers.keys() & {copy.version.origin, *copy.holders}
-            self._erase_results(request_id, copy.journal)
+            self._erase_results(copy.request_id, copy.journal)
             if self.tombstones.covering(copy.header):
                 self.drop(copy)
         self.effects += "deletions", SendTombstones(sorted(nodes - {sender}), [name_of(tombstone)])
 
     def follow_privacy(self, privacy: CopyPrivacy) -> None:
-        self._end_arrivals(lambda header, _: privacy.ends_arrival(header))
+        self._end_arrivals(lambda header, _: privacy.forbids(header))
         for copy in self.store:
-            if (verdict := privacy.verdict(copy)) == "drop":
+            if privacy.forbids(copy.header):
                 self.drop(copy)
-            elif verdict == "finish":
-                copy.is_copied, copy.holders = False, {}
-                copy.header = replace(copy.header, life_seconds=_CLEARED_SECONDS)
-                self.effects.append(CopyEffect("changed", copy))
 
     def lose(self, digests: set[bytes]) -> list[SessionId]:
         """Drop everything that has one of these damaged parts. Returns the ids of the copies."""
@@ -539,7 +537,7 @@ class CopyLedger:
         Its output file and its error file share one journal, but each has its own tombstone.
         """
         for position, file_id in enumerate(result_file_ids(request_id)):
-            if file_id in self.tombstones and position not in journal.erased:
+            if self.tombstones.has_deleted(file_id) and position not in journal.erased:
                 journal.erase(position)
                 self.effects.append("freed")
 
@@ -564,4 +562,5 @@ def _ack(copy: RequestCopy, usable: int) -> JournalAck:
     wanted = tuple(journal.missing)[:_WANTED_PARTS]
     copy.unlisted -= copy.holders.keys()
     unlisted = tuple(sorted(copy.unlisted))[:MAX_HOLDERS]
-    return JournalAck("held", len(journal.data), usable, wanted, is_read, passes, copy.is_cancelled, unlisted)
+    wishes = wanted, is_read, passes, copy.is_cancelled
+    return JournalAck("held", len(journal.data), usable, *wishes, unlisted, copy.header.laptop_id)

@@ -132,8 +132,8 @@ class Outboxes:
         while self._outboxes:
             await next(iter(self._outboxes.values())).done.wait()
 
-    async def tombstone_sent(self, name: str) -> None:
-        await wait_until(lambda: all(name not in outbox.deleted for outbox in self._outboxes.values()), 0.01)
+    async def tombstones_sent(self, names: frozenset[str]) -> None:
+        await wait_until(lambda: all(names.isdisjoint(outbox.deleted) for outbox in self._outboxes.values()), 0.01)
 
     def released(self, copy: RequestCopy) -> int:
         """The length of the journal that the origin's readers may see."""
@@ -218,7 +218,7 @@ class Outboxes:
                 sent.append((copy, holder, update, parts))
                 # Send the tombstones of deleted result files too, so that the holder does not ask for their parts.
                 for position in copy.journal.erased:
-                    outbox.deleted[result_file_ids(request_id)[position]] = None
+                    outbox.deleted[result_file_ids(copy.header.handle)[position]] = None
         return sent
 
     def _note(self, copy: RequestCopy, node: NodeId, update: JournalUpdate, ack: JournalAck) -> None:

@@ -34,6 +34,7 @@ from meshinfer.serving.detached.privacy import CopyPrivacy
 from meshinfer.serving.detached.requests import ASK_SECONDS, REACH_SECONDS, DetachedRequests
 from meshinfer.serving.detached.storage import CopyStorage
 from meshinfer.serving.detached.store import CopyStore, RequestCopy
+from meshinfer.serving.detached.summaries import ask_for_summaries, first_page
 from meshinfer.serving.detached.tombstones import Tombstones, name_of
 from meshinfer.serving.election import elect
 from meshinfer.serving.this_node import ThisNode
@@ -42,12 +43,16 @@ from meshinfer.wire.detached import (
     COPY,
     FIND,
     MAX_BATCH,
+    SUMMARIES,
     CopyReply,
     CopyRequest,
     FindReply,
     FindRequest,
     HeldCopy,
     JournalAck,
+    RequestHeader,
+    RequestSummary,
+    SummariesRequest,
     Tombstone,
     method_for,
 )
@@ -85,6 +90,7 @@ class ReplicatedRequests(DetachedRequests):
         self._tombstones = Tombstones(this_node.settings.home / self._tombstones_name)
         super().__init__(store, storage, self._tombstones)
         self._this_node, self._removed_keys, self._find_method = this_node, removed_keys, method_for(FIND, topic)
+        self._laptop_id, self._summaries_method = this_node.node_id, method_for(SUMMARIES, topic)
         self._outboxes = Outboxes(
             this_node,
             self.store,
@@ -106,6 +112,7 @@ class ReplicatedRequests(DetachedRequests):
         self._act()
         this_node.transport.serve(method_for(COPY, topic), self._on_copy)
         this_node.transport.serve(self._find_method, self._on_find)
+        this_node.transport.serve(self._summaries_method, self._on_summaries)
 
     async def run(self) -> None:
         self._started_at = trio.current_time()
@@ -145,7 +152,7 @@ class ReplicatedRequests(DetachedRequests):
 
     def _privacy(self) -> CopyPrivacy:
         own = self._this_node.own_card()
-        return CopyPrivacy(own.cache_rules, own.stores_cache, self._removed_keys(), self._storage.is_on_disk)
+        return CopyPrivacy(own.stores_cache, self._removed_keys(), own.cache_rules.erased_at)
 
     def _carry_out(self, effect: LedgerEffect) -> None:
         match effect:
@@ -307,7 +314,7 @@ class ReplicatedRequests(DetachedRequests):
     def _lose(self, digests: set[bytes]) -> Sequence[str]:
         async def fetch_again() -> None:
             with suppress(MeshinferError):
-                await self.fetch(lost, "")
+                await self.fetch(lost, None)
 
         lost = self._ledger.lose(digests)
         self._act()
@@ -327,7 +334,7 @@ class ReplicatedRequests(DetachedRequests):
         return encode(FindReply(tuple(found)))
 
     async def _ask(
-        self, questions: Mapping[NodeId, Collection[str]], client_key_id: str = ""
+        self, questions: Mapping[NodeId, Collection[str]], client_key_id: str | None = None
     ) -> tuple[dict[str, dict[NodeId, HeldCopy]], set[NodeId]]:
         """Ask each node for its copies of some requests. Returns them by request and node, and the silent nodes."""
         found, silent = defaultdict[str, dict[NodeId, HeldCopy]](dict), set[NodeId]()
@@ -347,16 +354,16 @@ class ReplicatedRequests(DetachedRequests):
                 nursery.start_soon(ask, node, list(map(SessionId, request_ids)))
         return found, silent
 
-    async def fetch(self, request_ids: Collection[str], client_key_id: str) -> None:
+    async def fetch(self, request_ids: Collection[str], client_key_id: str | None) -> None:
         """Raises PeerLost if a request exists, but its copy does not arrive."""
-        wanted = [each for each in request_ids if self.store.get(each) is None and each not in self._tombstones]
+        wanted = [each for each in request_ids if self.store.get(each) is None and not self.is_deleted(each)]
         self._fetching.update(wanted)
         try:
             await self._await_copies(wanted, client_key_id)
         finally:
             self._fetching -= Counter(wanted)
 
-    async def _await_copies(self, wanted: list[str], client_key_id: str) -> None:
+    async def _await_copies(self, wanted: list[str], client_key_id: str | None) -> None:
         # Files and batches have no time limit while they arrive, because they can be large. The ledger drops a transfer
         # that has stalled.
         begun, fetch_seconds = trio.current_time(), math.inf if self._storage.is_on_disk else _FETCH_SECONDS
@@ -373,7 +380,7 @@ class ReplicatedRequests(DetachedRequests):
     def _holds_all(self, request_ids: Iterable[str]) -> bool:
         return all(map(self.store.get, request_ids))
 
-    async def _search(self, request_ids: list[str], client_key_id: str) -> tuple[list[str], bool]:
+    async def _search(self, request_ids: list[str], client_key_id: str | None) -> tuple[list[str], bool]:
         """Have the origins of these requests send them.
 
         Returns the ids that some node holds, and whether the others are certain not to exist.
@@ -414,41 +421,49 @@ class ReplicatedRequests(DetachedRequests):
                         self._act()
                 await trio.lowlevel.checkpoint()
 
+    # --- lists ----------------------------------------------------------------------------------
+
+    async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+        own, mesh = self.held(request.request_id, request.client_key_id), self._this_node.mesh
+        if own and self._ledger.is_undisputed(own):
+            return self._own_summaries(request)
+        with trio.move_on_after(REACH_SECONDS):
+            while True:
+                here = self._own_summaries(request)
+                others, silent = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
+                found = self._ledger.latest([*here, *others], self._privacy())
+                if found or (self._has_met_peers() and (not request.request_id or silent <= mesh.out_of_reach())):
+                    return found
+                await trio.sleep(RETRY_SECONDS[0])
+        raise PeerLost("a node that may have it does not answer", do="try again, or ask another node")
+
+    async def only_here(self) -> list[RequestHeader]:
+        mesh, request = self._this_node.mesh, SummariesRequest(None, is_brief=True)
+        others, _ = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
+        held = {each.header.request_id for each in others}
+        results = {each.header.request_id for each in others if each.has_result}
+        return [
+            each.header for each in self.store if each.request_id not in (results if each.journal.has_result else held)
+        ]
+
+    async def _on_summaries(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(first_page(self._own_summaries(decode(SummariesRequest, payload))))
+
     # --- deletions and expiry -------------------------------------------------------------------
-
-    async def delete(self, copy: RequestCopy) -> None:
-        """Delete a request on all nodes. Raises NoRoom if it is deleted, but its bytes remain on this node's disk."""
-        if copy.is_copied:
-            seconds = copy.header.life_seconds + copy.header.unread_seconds
-            await self._announce(Tombstone(copy.header.request_id, seconds, client_key_id=""))  # the key is checked
-        await super().delete(copy)
-
-    async def delete_unseen(self, request_id: str, client_key_id: str, life_seconds: float) -> None:
-        await self._announce(Tombstone(SessionId(request_id), life_seconds, client_key_id))
-
-    async def erase(self) -> None:
-        """Apply this laptop's own `cache clear` or `cache off`, which also deletes what it keeps for other meshes."""
-        self._ledger.follow_privacy(self._privacy())
-        self._act()
-        with suppress(NoRoom):  # the storage logs it, and tries again
-            await self._storage.erase_unlisted()
 
     async def restore_from(self, directory: Path) -> None:
         """Apply the tombstones that were set aside in `directory`."""
         earlier = await self._this_node.in_thread(partial(Tombstones, directory / self._tombstones_name))
-        view = self._view()
-        for tombstone in earlier.messages(earlier.names()):
-            self._ledger.apply_tombstone(tombstone, None, view)
-        self._act()
+        await super()._announce(earlier.messages(earlier.names()))
         await self._save_tombstones()
 
-    async def _announce(self, tombstone: Tombstone) -> None:
-        self._ledger.apply_tombstone(tombstone, None, self._view())
-        self._act()
+    async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
+        await super()._announce(tombstones)
         if self._storage.is_on_disk:  # without the tombstone, another laptop's copy would return after a crash
             await self._save_tombstones()
         with trio.move_on_after(_DELETE_SECONDS):
-            await self._outboxes.tombstone_sent(name_of(tombstone))
+            await self._outboxes.tombstones_sent(frozenset(map(name_of, tombstones)))
         await self._storage.save_deletions()
 
     async def _save_tombstones(self) -> bool:

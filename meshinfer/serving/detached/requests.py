@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextvars
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -20,11 +20,12 @@ from meshinfer.base.errors import BadInput, MeshinferError, NodeLeaving, NoRoom,
 from meshinfer.serving.detached.effects import CopyEffect, CopyView, LedgerEffect
 from meshinfer.serving.detached.journal import Diverged, Journal, RequestOutcome, Value, ValuePart
 from meshinfer.serving.detached.ledger import CopyLedger
+from meshinfer.serving.detached.ownership import DataRights, rights_of
 from meshinfer.serving.detached.privacy import CopyPrivacy
 from meshinfer.serving.detached.storage import CopyStorage
 from meshinfer.serving.detached.store import CopyStore, RequestCopy
-from meshinfer.serving.detached.tombstones import Tombstones
-from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest
+from meshinfer.serving.detached.tombstones import Tombstones, handle_for
+from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest, Tombstone
 from meshinfer.wire.requests import Waiting
 
 log = logging.getLogger(__name__)
@@ -138,6 +139,7 @@ class DetachedRequests:
         self._storage = storage or CopyStorage(store)
         self.store = self._storage.store
         self._ledger = CopyLedger(self.store, tombstones or Tombstones(None), self.is_same)
+        self._laptop_id: str | None = None
         self._worker: JournalWorker | None = None
         self._has_worker = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -188,7 +190,7 @@ class DetachedRequests:
         self, header: RequestHeader, values: Mapping[str, Sequence[Value]], *, is_copied: bool, event: bytes = b""
     ) -> None:
         """Store a file, or the results of a request that has ended with its connection."""
-        if self._privacy().ends_arrival(header) or self._size_of(values) > self.store.limit_bytes:
+        if self._privacy().forbids(header) or self._size_of(values) > self.store.limit_bytes:
             return
         copy = self._open(header, is_copied=is_copied)
         for name, each in values.items():
@@ -234,10 +236,6 @@ class DetachedRequests:
         """Wait until all changes are on disk. Raises NoRoom if the disk is full."""
         await self._storage.save()
 
-    def cleared_at(self, model_id: str) -> int:
-        """The value of `RequestHeader.cleared_at` for a request that arrives now."""
-        return self._privacy().cleared_at(model_id)
-
     def changed(self, copy: RequestCopy) -> None:
         """Call this after any change of `copy`, to replicate and save the change and to wake the readers.
 
@@ -272,7 +270,7 @@ class DetachedRequests:
     def _carry_out(self, effect: LedgerEffect) -> None:
         match effect:
             case CopyEffect("run", copy) if not copy.is_dropped:
-                log.info("request %s continues at this node after %d events", copy.request_id, copy.journal.events)
+                log.info("request %s continues at this node after %d events", copy.header.handle, copy.journal.events)
                 self._run(copy)
             case CopyEffect("changed", copy) if not copy.is_dropped:
                 self.changed(copy)
@@ -321,7 +319,7 @@ class DetachedRequests:
                         self._abort_unless_stopped(copy, writer, error)
                     nursery.cancel_scope.cancel()
         except Exception:  # a bug must end one request, not the agent
-            log.exception("request %s failed", copy.request_id)
+            log.exception("request %s failed", copy.header.handle)
             self._abort_unless_stopped(copy, writer, MeshinferError("internal error", do="see the log of this node"))
         finally:
             writer.done.set()
@@ -336,19 +334,26 @@ class DetachedRequests:
     async def _cancel_when_unread(self, copy: RequestCopy, writer: JournalWriter) -> None:
         while (seconds := copy.read_at + copy.header.unread_seconds - trio.current_time()) > 0:  # noqa: ASYNC110
             await trio.sleep(seconds)
-        log.info("request %s is cancelled, because nobody reads it", copy.request_id)
+        log.info("request %s is cancelled, because nobody reads it", copy.header.handle)
         writer.is_abandoned = True
         writer.cancellation.cancel()
 
     # --- reading --------------------------------------------------------------------------------
 
-    def held(self, request_id: str, client_key_id: str) -> RequestCopy | None:
-        """This node's copy, if the key may read it. Threads may call this."""
-        copy = self.store.get(request_id)
-        is_valid = copy and copy.header.is_visible_to(client_key_id) and time.time() < copy.expires_at
-        return copy if is_valid else None
+    def rights(self, header: RequestHeader, client_key_id: str) -> DataRights:
+        """What a client's key may do with a request, or this laptop's owner if the id is empty. Threads may call this."""
+        copy = self.store.get(header.request_id)
+        was_sent_here = (copy is not None and copy.is_own) or header.laptop_id == self._laptop_id
+        return rights_of(header, client_key_id, was_sent_here=was_sent_here)
 
-    async def fetch(self, request_ids: Collection[str], client_key_id: str) -> None:
+    def held(self, request_id: str, client_key_id: str | None) -> RequestCopy | None:
+        """This node's copy, if the key may read it. None stands for the node itself. Threads may call this."""
+        copy = self.store.get(request_id)
+        if copy is None or time.time() >= copy.expires_at:
+            return None
+        return copy if client_key_id is None or self.rights(copy.header, client_key_id) >= DataRights.BY_ID else None
+
+    async def fetch(self, request_ids: Collection[str], client_key_id: str | None) -> None:
         """Get copies of the requests that the key may read, and that only other nodes hold."""
         del request_ids, client_key_id
 
@@ -356,20 +361,36 @@ class DetachedRequests:
         await self.fetch((request_id,), client_key_id)
         return self.held(request_id, client_key_id)
 
+    async def listed(self, client_key_id: str, least: DataRights, *, is_brief: bool = False) -> list[RequestSummary]:
+        """The summaries of the mesh's requests to which a key, or this laptop's owner, has at least these rights."""
+        found = await self.summaries(SummariesRequest(client_key_id or None, is_brief=is_brief))
+        return [each for each in found if self.rights(each.header, client_key_id) >= least]
+
+    async def only_here(self) -> list[RequestHeader]:
+        """The requests, or their results, of which no other live node has a copy."""
+        return [each.header for each in self.store]
+
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+        """The summaries of all nodes. Raises PeerLost if the one request that is asked for may be at a silent node."""
+        return self._own_summaries(request)
+
+    def _own_summaries(self, request: SummariesRequest) -> list[RequestSummary]:
         ids = [request.request_id] if request.request_id else sorted(each.request_id for each in self.store)
         copies = [copy for each in ids if each > request.after and (copy := self.held(each, request.client_key_id))]
         for copy in copies if request.cancels and request.request_id else ():
             copy.is_cancelled = True
             self.changed(copy)
             self._ask_origin(copy)
-        return [self._summary(copy) for copy in copies if copy.journal.events]
+        return [
+            self._summary(each, is_brief=request.is_brief) for each in copies if request.is_brief or each.journal.events
+        ]
 
-    def _summary(self, copy: RequestCopy) -> RequestSummary:
+    def _summary(self, copy: RequestCopy, *, is_brief: bool) -> RequestSummary:
         if not copy.journal.is_ended and trio.current_time() > copy.heard_at + _SILENT_SECONDS:
             self._ask_origin(copy)
         journal, waits_for = copy.journal, copy.waiting.waits_for if copy.waiting else ""
-        events = journal.events, journal.event(0), journal.event(journal.events - 1)
+        first, last = (b"", b"") if is_brief else (journal.event(0), journal.event(journal.events - 1))
+        events = journal.events, first, last
         texts = waits_for[:1024], str(journal.abort or "")[:1024]
         return RequestSummary(copy.header, copy.version, *events, copy.is_cancelled, *texts, journal.has_result)
 
@@ -472,16 +493,30 @@ class DetachedRequests:
         raise PeerLost("the node that runs the response does not answer", do="try again in a moment")
 
     async def delete(self, copy: RequestCopy) -> None:
-        """Stop the request, and delete all its copies."""
+        """Stop a request, and delete it on all nodes. Raises NoRoom if its bytes remain on this node's disk."""
+        if copy.is_copied:
+            await self.delete_all([copy.header])
         self._ledger.drop(copy)
         self._act()
 
-    async def delete_unseen(self, request_id: str, client_key_id: str, life_seconds: float) -> None:
-        """Delete a request that no live node holds, in case an absent one does and the key may read it."""
-        del request_id, client_key_id, life_seconds
+    async def delete_all(self, headers: Iterable[RequestHeader]) -> None:
+        """Like `delete`, for requests that any node holds. The caller has checked the rights."""
+        await self._announce(
+            [Tombstone(each.handle, each.life_seconds + each.unread_seconds, None) for each in headers]
+        )
 
-    def is_deleted(self, request_id: str) -> bool:
-        return request_id in self._ledger.tombstones
+    async def delete_unseen(self, named: str, client_key_id: str | None, life_seconds: float) -> None:
+        """Delete a request or a result file by its id. Each holder, also an absent one, checks that the key may do so."""
+        await self._announce([Tombstone(handle_for(named), life_seconds, client_key_id)])
+
+    async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
+        view = self._view()
+        for tombstone in tombstones:
+            self._ledger.apply_tombstone(tombstone, None, view)
+        self._act()
+
+    def is_deleted(self, named: str) -> bool:
+        return self._ledger.tombstones.has_deleted(named)
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
         """Raises PeerLost if one of them is lost."""

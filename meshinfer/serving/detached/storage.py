@@ -24,8 +24,6 @@ log = logging.getLogger(__name__)
 _RETRY_SECONDS = 10.0
 _WARNING_SECONDS = 24 * 3600.0
 """How long `meshinfer status` warns that the database file was damaged."""
-_NAMED_IDS = 25
-"""The number of lost requests' ids in one log line. The web page shows only 1,000 characters of a line."""
 
 
 class CopyStorage:
@@ -74,12 +72,12 @@ class CopyStorage:
         del wall_time
         return False
 
-    async def erase_unlisted(self) -> None:
-        """Delete what is saved but not in the store: copies of other meshes, or a file that cannot be loaded."""
-
 
 class DiskCopyStorage(CopyStorage):
-    """Keeps files and batches in an SQLite file in this node's home directory. The constructor blocks on disk I/O."""
+    """Keeps files and batches in an SQLite file in this node's home directory. The constructor blocks on disk I/O.
+
+    After a restart, a node is not the origin of any copy that it loads. The holders choose one, as after a node failure.
+    """
 
     is_on_disk = True
 
@@ -113,7 +111,7 @@ class DiskCopyStorage(CopyStorage):
         if count := len(self._disk.set_aside):
             log.warning(
                 "this laptop's files and batches of another mesh (%d) are hidden until it is a member of that mesh "
-                "again. They expire as usual; `meshinfer cache clear` on this laptop deletes them now",
+                "again. They expire as usual; `meshinfer leave --wipe` deletes them now, with all others on this laptop",
                 count,
             )
         async with trio.open_nursery() as nursery:
@@ -186,13 +184,6 @@ class DiskCopyStorage(CopyStorage):
         self._discard(lambda copy: wall_time >= copy.expires_at)
         return bool(self._disk.set_aside)
 
-    async def erase_unlisted(self) -> None:
-        self._discard(lambda _: True)
-        self._this_node.mesh.warn(WarningTopic.STORED_FILES, "")
-        if self._database.refusal:
-            await self._this_node.in_thread(self._database.erase)
-        await self.save_deletions()
-
     def _discard(self, is_discarded: Callable[[RequestCopy], bool]) -> list[str]:
         if found := [key for key, (_, copy) in self._disk.set_aside.items() if is_discarded(copy)]:
             self._disk.discard_set_aside(found)
@@ -232,12 +223,8 @@ class DiskCopyStorage(CopyStorage):
     def _report_damage(self, lost: Sequence[str]) -> None:
         text = "the file with this laptop's files and batches was damaged, and its readable ones were kept"
         if lost:
-            text += (
-                f". {len(lost)} could not be read, and only another laptop's copy restores them; the log has their ids"
-            )
+            text += f". {len(lost)} could not be read, and only another laptop's copy restores them"
         log.warning("%s", text, extra={"topic": WarningTopic.STORED_FILES})
-        for at in range(0, len(lost), _NAMED_IDS):
-            log.warning("lost on this laptop: the files or batches %s", ", ".join(lost[at : at + _NAMED_IDS]))
         self._this_node.mesh.warn(WarningTopic.STORED_FILES, text)
         self._damages.notify()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import NodeId
@@ -78,7 +78,7 @@ class RequestCopy:
     is_evicted: bool = False
     """Whether the copy was dropped without a deletion, so that other nodes may still have the request."""
     is_own: bool = False
-    """Whether this laptop's owner made the request here. Only such a copy stays on a laptop that is removed."""
+    """Whether this laptop's owner made the request here. Unlike the header's id, this outlasts a new identity."""
     successor: NodeId | None = None
     """The origin of a later version, if this node has stopped its own version but has no room for the later one."""
 
@@ -110,6 +110,11 @@ class RequestCopy:
         """The copy's size, including the parts that it shares with others."""
         return len(self.journal.data) + self.journal.part_bytes
 
+    def learn_laptop(self, laptop_id: str) -> None:
+        """Take the sender from another node's copy, if that has missed a takeover under an earlier release."""
+        if laptop_id and not self.header.laptop_id:
+            self.header = replace(self.header, laptop_id=laptop_id)
+
     def go_on_without(self, holder: HolderState) -> None:
         """Stop waiting for this holder's acknowledgements before events are released to readers.
 
@@ -129,6 +134,7 @@ class CopyStore:
         self.limit_bytes = limit_bytes
         self.pool = PartPool()
         self._by_id: dict[str, RequestCopy] = {}
+        self._by_handle: dict[str, RequestCopy] = {}
         self._by_key = defaultdict[str, dict[str, RequestCopy]](dict)
         self._accounts = defaultdict[str, PartPool](PartPool)
         """What each client's key holds, including uploads and copies that are still arriving."""
@@ -142,15 +148,20 @@ class CopyStore:
     def get(self, request_id: str) -> RequestCopy | None:
         return self._by_id.get(request_id)
 
+    def with_handle(self, handle: str) -> RequestCopy | None:
+        return self._by_handle.get(handle)
+
     def new_journal(self, client_key_id: str) -> Journal:
         """A journal that counts towards this key's share until it is closed."""
         return Journal(self.pool, self._accounts[client_key_id])
 
     def add(self, copy: RequestCopy) -> None:
         self._by_id[copy.request_id] = self._by_key[copy.header.client_key_id][copy.request_id] = copy
+        self._by_handle[copy.header.handle] = copy
 
     def remove(self, copy: RequestCopy) -> None:
         del self._by_id[copy.request_id], self._by_key[copy.header.client_key_id][copy.request_id]
+        del self._by_handle[copy.header.handle]
         copy.journal.close()
         copy.is_dropped = True
 

@@ -1,4 +1,4 @@
-"""Lists the files and batches of all nodes.
+"""Lists the files, batches and responses of all nodes.
 
 Files and batches can be large. So a node that does not hold one uses only its summary to describe or cancel it, and
 fetches a copy only to read its content.
@@ -13,14 +13,14 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.detached.replication import ASK_SECONDS
+from meshinfer.serving.detached.requests import ASK_SECONDS
 from meshinfer.serving.this_node import Mesh
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES, decode, encode
-from meshinfer.wire.detached import MAX_BATCH, SUMMARIES, RequestSummary, SummariesReply, SummariesRequest
+from meshinfer.wire.detached import MAX_BATCH, RequestSummary, SummariesReply, SummariesRequest
 
 
 async def ask_for_summaries(
-    mesh: Mesh, nodes: Iterable[NodeId], request: SummariesRequest
+    mesh: Mesh, method: str, nodes: Iterable[NodeId], request: SummariesRequest
 ) -> tuple[list[RequestSummary], set[NodeId]]:
     """All summaries of these nodes, and the nodes that have not replied."""
     found, silent = list[RequestSummary](), set[NodeId]()
@@ -28,7 +28,7 @@ async def ask_for_summaries(
     async def ask(node: NodeId, asked: SummariesRequest) -> None:
         try:
             while True:
-                page = decode(SummariesReply, await mesh.call(node, SUMMARIES, encode(asked), ASK_SECONDS))
+                page = decode(SummariesReply, await mesh.call(node, method, encode(asked), ASK_SECONDS))
                 found.extend(page.summaries)
                 if page.continues_after <= asked.after:
                     return

@@ -1,20 +1,22 @@
-"""The ids of deleted requests, so that a deletion also reaches a laptop that was away.
+"""The handles of deleted requests, so that a deletion also reaches a laptop that was away.
 
-They are saved, because that laptop may return after all others have restarted. The file has only ids and times.
+They are saved, because that laptop may return after all others have restarted. The file has no ids, because every
+laptop gets it, and the id of one deleted result file would give access to the batch's other one.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 
-from meshinfer.base.ids import SessionId
+from meshinfer.base.ids import handle_of
 from meshinfer.system.files import read_state, write_atomically
-from meshinfer.wire.detached import RequestHeader, Tombstone
+from meshinfer.wire.detached import RequestHeader, Tombstone, request_of_result_file
 
 log = logging.getLogger(__name__)
 
@@ -23,10 +25,18 @@ _MAX_TOMBSTONES = 20_000
 
 Beyond it, those for a key's unseen requests go first, because a guest can make any number of them.
 """
+_STORED_ID = re.compile(r"^(file-)?[0-9a-f]{32}(-[a-z]+)?")
+"""Matches the id with which release 0.9.0 and earlier began a tombstone's name."""
+
+
+def handle_for(named: str) -> str:
+    """The `Tombstone.handle` that deletes the request, or the result file, with this id."""
+    request_id = request_of_result_file(named) or named
+    return named.replace(request_id, handle_of(request_id))
 
 
 def name_of(tombstone: Tombstone) -> str:
-    return f"{tombstone.request_id} {tombstone.client_key_id}".strip()
+    return tombstone.handle if tombstone.client_key_id is None else f"{tombstone.handle} {tombstone.client_key_id}"
 
 
 class Tombstones:
@@ -34,24 +44,33 @@ class Tombstones:
 
     def __init__(self, path: Path | None) -> None:
         self._path, self._has_failed = path, False
-        self._expiry: dict[str, int] = (read_state(path, dict[str, int]) if path else None) or {}
+        stored = (read_state(path, dict[str, int]) if path else None) or {}
+        self._expiry = {_STORED_ID.sub(lambda old: handle_for(old[0]), name): at for name, at in stored.items()}
         """Unix time at which each tombstone expires, by name."""
 
     def __contains__(self, name: str) -> bool:
         return name in self._expiry
+
+    def has_deleted(self, named: str) -> bool:
+        """Whether the request or the result file with this id is deleted, whoever owns it."""
+        return handle_for(named) in self._expiry
 
     def names(self) -> list[str]:
         return list(self._expiry)
 
     def covering(self, header: RequestHeader) -> str:
         """The name of the tombstone that deletes this request; empty if there is none."""
-        names = header.request_id, name_of(Tombstone(header.request_id, 0, header.client_key_id))
+        names = (handle := header.handle), name_of(Tombstone(handle, 0, header.client_key_id))
         return next((name for name in names if name in self._expiry), "")
 
     def messages(self, names: Iterable[str]) -> tuple[Tombstone, ...]:
         now = time.time()
-        left = ((*name.partition(" ")[::2], self._expiry.get(name, 0) - now) for name in names)
-        return tuple(Tombstone(SessionId(each), seconds, key_id) for each, key_id, seconds in left if seconds > 0)
+        left = ((*name.partition(" "), self._expiry.get(name, 0) - now) for name in names)
+        return tuple(
+            Tombstone(handle, seconds, key_id if has_key else None)
+            for handle, has_key, key_id, seconds in left
+            if seconds > 0
+        )
 
     def add(self, tombstone: Tombstone, wall_time: float | None = None) -> None:
         self._expiry[name_of(tombstone)] = int((time.time() if wall_time is None else wall_time) + tombstone.seconds)
@@ -61,7 +80,7 @@ class Tombstones:
         now = time.time()
         valid = [each for each in self._expiry.items() if each[1] > now]
         if len(valid) > _MAX_TOMBSTONES:
-            valid = sorted(valid, key=lambda each: (" " not in each[0], each[1]))[-_MAX_TOMBSTONES:]
+            valid = sorted(valid, key=lambda each: (not each[0].partition(" ")[2], each[1]))[-_MAX_TOMBSTONES:]
         self._expiry = dict(valid)
         return dict(valid)
 

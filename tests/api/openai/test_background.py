@@ -18,6 +18,7 @@ import trio
 
 from meshinfer.api.detached import routes
 from meshinfer.base.errors import NoRoom
+from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.base.polling import wait_until
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.detached.store import CopyStore
@@ -78,6 +79,10 @@ async def events_of(server: Server, response_id: str, after: int = -1, count: in
         return events
 
     return await server.openai(read)
+
+
+def session_of(response_id: str) -> str:
+    return session_id_for(handle_of(response_id.removeprefix("resp_")))
 
 
 def comparable(events: list[Any], response_id: str) -> Any:
@@ -157,7 +162,7 @@ async def test_a_new_origin_writes_the_events_of_the_undisturbed_response(tmp_pa
             origin.backend.script = Script(answer, silent_after_tokens=tokens)
             begun.append((await create(origin, background=True, **fields), expected))
         await trio.sleep(0.3)  # the copies get the last tokens
-        scripts = {each.removeprefix("resp_"): Script(case[0]) for (each, _), case in zip(begun, cases, strict=True)}
+        scripts = {session_of(each): Script(case[0]) for (each, _), case in zip(begun, cases, strict=True)}
         generate = other.backend.generate
 
         def scripted(request: Any) -> Any:
@@ -170,7 +175,7 @@ async def test_a_new_origin_writes_the_events_of_the_undisturbed_response(tmp_pa
         for (response_id, expected), first in zip(begun, seen, strict=True):
             assert comparable(first + await events_of(other, response_id, 1), response_id) == expected
         resumed = {each.session_id: each for each in other.backend.requests}
-        last = resumed[begun[-1][0].removeprefix("resp_")]
+        last = resumed[session_of(begun[-1][0])]
         assert (len(last.emitted_ids), len(last.image_files), last.takeover.epoch) == (11, 1, 2)
         await create(other, previous_response_id=begun[-1][0])
         assert other.backend.requests[-1].images
@@ -217,7 +222,6 @@ async def test_any_node_cancels_continues_and_deletes_for_the_key_that_asked(tmp
             cancelled = (await server.http("POST", f"{url}/cancel", headers=own)).json()
             assert (cancelled["status"], cancelled["output"][0]["content"][0]["text"]) == ("cancelled", "Par")
             assert not origin.backend.running
-            assert (await server.http("GET", url)).json() == cancelled, "the owner reads by id"
             assert (await server.http("DELETE", url, headers=own)).json()["deleted"]
             await nodes.cluster.until(lambda: nodes.copies() == [0, 0, 0])
 
@@ -230,10 +234,10 @@ async def test_any_node_cancels_continues_and_deletes_for_the_key_that_asked(tmp
                 assert "does not remember" in refused.headers.get("x-meshinfer-warning", refused.text)
                 served = await server.http("POST", RESPONSES, json=body, headers=own)
                 assert (served.status_code, served.headers.get("x-meshinfer-warning")) == (200, None)
-            await server.http("DELETE", f"{RESPONSES}/{stored['id']}")
+            await server.http("DELETE", f"{RESPONSES}/{stored['id']}", headers=own)
         await create(origin, own)
         await nodes.cluster.until(lambda: sum(nodes.copies()) == 2)
-        await others[0].http("DELETE", "/keys/own")
+        await others[0].http("DELETE", "/keys/own?delete_data=true")
         await nodes.cluster.until(lambda: nodes.copies() == [0, 0, 0])
 
 
@@ -250,7 +254,8 @@ async def test_what_must_not_be_stored_stays_on_its_node(tmp_path: Path):
         for fields, headers in cases:
             url = f"{RESPONSES}/{await create(origin, headers, **fields)}"
             assert [(await each.http("GET", url)).status_code for each in (origin, other)] == [200, 404]
-        assert nodes.copies() == [len(cases), 0]
+        await origin.http("POST", CHAT, json={**ASK, "background": True, "stream": True, "store": False})
+        assert nodes.copies() == [len(cases) + 1, 0]
 
 
 async def test_a_response_that_nobody_reads_is_cancelled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -307,19 +312,14 @@ async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp
             assert (await server.http("POST", RESPONSES, json=body, headers=headers)).status_code == 200
 
 
-async def test_a_response_is_not_stored_after_a_clear_or_the_removal_of_its_key(tmp_path: Path):
+async def test_a_response_is_not_stored_after_the_removal_of_its_key(tmp_path: Path):
     async with room(tmp_path) as nodes:
         origin = nodes.servers[0]
         key = (await origin.http("POST", "/keys", json={"name": "guest"})).json()["key"]
-        for headers in ({}, {"authorization": f"Bearer {key}"}):
-            origin.backend.script = Script("Paris.", pace=(pace := trio.Event()))
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(create, origin, headers)
-                await nodes.cluster.until(lambda: bool(origin.backend.running))
-                await (
-                    origin.http("DELETE", "/keys/guest")
-                    if headers
-                    else nodes.cluster.nodes[0].serving.cache.clear("", None)
-                )
-                pace.set()
-            assert nodes.copies() == [0, 0]
+        origin.backend.script = Script("Paris.", pace=(pace := trio.Event()))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create, origin, {"authorization": f"Bearer {key}"})
+            await nodes.cluster.until(lambda: bool(origin.backend.running))
+            await origin.http("DELETE", "/keys/guest")
+            pace.set()
+        assert nodes.copies() == [0, 0]

@@ -49,6 +49,8 @@ FOR_CLIENTS = {
     "POST /page/failover",
     "POST /documents",
     "GET /name",
+    "GET /stored",
+    "DELETE /stored",
 }
 
 
@@ -228,28 +230,12 @@ async def test_each_key_has_its_own_salt_whatever_its_program(tmp_path: Path) ->
         assert owners[0] == ""
 
 
-async def test_stored_responses_are_those_of_their_key(tmp_path: Path) -> None:
-    async with keyed(tmp_path) as node:
-        node.backend.script = Script(answer="a secret")
-        stored = (await node.ask(node.ann, "POST", "/v1/responses", {"model": MODEL, "input": "hi"})).json()
-        path, goes_on = f"/v1/responses/{stored['id']}", {"model": MODEL, "previous_response_id": stored["id"]}
-        refers = {"model": MODEL, "input": [{"id": stored["output"][0]["id"]}, {"role": "user", "content": "repeat"}]}
-        assert (await node.ask(node.bob, "GET", path)).status_code == 404
-        assert (await node.ask(node.bob, "DELETE", path)).status_code == 404
-        assert (await node.ask(node.bob, "POST", "/v1/responses", goes_on)).status_code == 400
-        assert "x-meshinfer-warning" in (await node.ask(node.bob, "POST", "/v1/responses", refers)).headers
-        for key in (node.ann, OWNER):
-            assert (await node.ask(key, "GET", path)).status_code == 200
-            assert "x-meshinfer-warning" not in (await node.ask(key, "POST", "/v1/responses", refers)).headers
-        assert (await node.ask(node.ann, "DELETE", path)).status_code == 200
-
-
 async def test_a_client_sees_and_cancels_only_its_own_requests(tmp_path: Path) -> None:
     async with keyed(tmp_path) as node, trio.open_nursery() as nursery:
         node.backend.script = Script(load=trio.Event())
         nursery.start_soon(node.ask, node.ann, "POST", "/v1/chat/completions", ASK)
         await node.running(1)
-        (request_id,) = node.backend.running
+        (request_id,) = (each[:16] for each in node.backend.running)  # a session's id begins with the handle
         own, others = await node.first_event(node.ann), await node.first_event(node.bob)
         assert (list(own["changed"]["requests"]), others["changed"]["requests"]) == ([request_id], {})
         assert own["changed"].keys() == {"nodes", "instances", "models", "own_models", "requests", "interruptions"}

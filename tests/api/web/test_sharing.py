@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import httpx
 from playwright.sync_api import expect
 
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
@@ -15,6 +16,8 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
     node = start_node(api_key="secret")
     node.backend.script = Script(answer="Hello, phone.")
     node.backend.set_card(NODE_IDS[0], api_url=node.url)
+    key = httpx.post(f"{node.url}/keys", json={"name": "script"}, headers={"x-api-key": "secret"}).json()["key"]
+    httpx.post(f"{node.url}/v1/responses", json={"model": MODEL_ID, "input": "hi"}, headers={"x-api-key": key})
     with open_page(node, "#key=secret") as page:
         page.get_by_role("link", name="Connect", exact=True).click()
         for name in ("<b>phone", "tablet"):
@@ -26,6 +29,9 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
         link = page.get_by_text("/#key=").inner_text()
         (remove := page.get_by_role("button", name="Remove the key <b>phone")).click()
         expect(remove).to_have_count(0)
+        with page.expect_event("dialog", lambda dialog: "deletes its 1 stored response" in dialog.message):
+            (remove := page.get_by_role("button", name="Remove the key script")).click()
+        expect(remove).to_have_count(0)
     with open_page(node, link.removeprefix(f"{node.url}/").strip()) as page:
         expect(page.get_by_role("navigation", name="Panels").get_by_role("link")).to_have_text(["Chat", "Connect"])
         assert "key=" not in page.url
@@ -34,7 +40,7 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
         expect(page.get_by_text("Hello, phone.")).to_be_visible()
         page.get_by_role("link", name="Connect", exact=True).click()
         expect(page.get_by_role("heading", level=2)).to_have_text(["Use it from your program"])
-    assert node.backend.requests[0].cache_salt
+    assert node.backend.requests[-1].cache_salt
 
 
 def test_a_pause_names_the_models_that_stop(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:

@@ -157,14 +157,43 @@ async def test_a_cancelled_batch_has_all_rows(desk: Desk):
     assert "there is no batch" in (await desk.batch("cancel", "batch_0")).stderr
 
 
-async def test_clearing_the_cache_says_that_it_deletes_batches(desk: Desk):
-    async def clear() -> str:
-        arguments = ["cache", "clear", "--api", desk.server.url, "--home", str(desk.home)]
-        return (await trio.to_thread.run_sync(lambda: CliRunner().invoke(app, arguments))).output
+async def test_rm_deletes_one_batch_and_all_only_after_a_confirmation(desk: Desk):
+    first, _ = [(await desk.start("--detach", "--system", each)).stdout.strip() for each in "ab"]
+    assert [(await desk.batch("rm", *words)).exit_code for words in ((), (desk.file,), (first,))] == [2, 1, 0]
+    await desk.server.http("POST", "/v1/responses", json={"model": MODEL, "input": "hello"})
+    refused = " ".join((await desk.batch("rm", "--all")).stderr.split())
+    assert "deletes your 1 file, 1 batch and 1 stored response, with the results of reviews.csv" in refused
+    assert await desk.leftovers()
+    assert (await desk.batch("rm", "--all", "--yes")).exit_code == 0
+    assert await desk.leftovers() == []
+    assert (await desk.batch("rm", "--all")).exit_code == 0, "nothing is at stake"
 
-    assert "batches" not in await clear()
-    await desk.start("--detach")
-    assert "batches and their results were deleted" in await clear()
+
+async def test_a_laptop_without_the_input_collects_by_the_id(desk: Desk, tmp_path: Path):
+    batch_id = (await desk.start("--detach")).stdout.strip()
+    other = Desk(desk.server, desk.file, tmp_path / "reinstalled")
+    assert (await other.batch("collect", batch_id, "-o", tmp_path / "rows.jsonl")).exit_code == 0
+    rows = map(json.loads, desk.results("rows.jsonl"))
+    texts = {each["custom_id"]: each["response"]["body"]["choices"][0]["message"]["content"] for each in rows}
+    assert texts == {"0": "fine", "2": "fine"}
+    assert (await desk.batch("collect")).exit_code == 0, "the batch stays for its own laptop"
+
+
+async def test_removing_a_key_with_a_batch_needs_a_confirmation(desk: Desk):
+    async def remove(*options: str) -> Result:
+        arguments = ["keys", "remove", "ann", "--api", desk.server.url, "--home", str(desk.home), *options]
+        return await trio.to_thread.run_sync(lambda: CliRunner().invoke(app, arguments))
+
+    key = (await desk.server.http("POST", "/keys", json={"name": "ann"})).json()["key"]
+    desk.server.backend.script = Script(load=trio.Event())
+    batch_id = (await desk.start("--detach", "--api-key", key)).stdout.strip()
+    owner = Desk(desk.server, desk.file, desk.home.with_name("owner"))
+    (listed,) = (await owner.batch("list")).stdout.splitlines()[1:]
+    assert ("somebody else" in listed, batch_id in listed) == (True, False)
+    assert "only its sender" in (await owner.batch("rm", handle := listed.split()[0])).stderr
+    assert "is cancelled" in (await owner.batch("cancel", handle)).stderr
+    assert "deletes its 1 file and 1 batch" in (await remove()).stderr
+    assert (await remove("--yes")).exit_code == 0
 
 
 async def test_a_file_names_its_running_or_newest_batch(desk: Desk):

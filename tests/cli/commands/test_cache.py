@@ -66,14 +66,33 @@ def test_after_a_join_no_rule_is_written_for_the_last_mesh(tmp_path: Path) -> No
     store_mesh_id(tmp_path, join(tmp_path, new_join_code().reveal()).key.mesh_id)
     assert "follow" in cache("on", "--mesh", "--home", tmp_path)
     rules = CachePrivacy(BlockStore(None), tmp_path, CacheLimits()).rules
-    (database := CopyDatabase(tmp_path / DIRECTORY)).write([], {b"digest": b"text"}, [], [])
     assert put(tmp_path, "owner/first")
     join(tmp_path, new_join_code().reveal())
     assert "meshinfer up" in cache("off", "--mesh", "--home", tmp_path, exit_code=1)
-    assert "This laptop's files and batches were deleted" in cache("clear", "--home", tmp_path)
-    assert not database.path.exists()
+    assert "no other laptop is cleared" in cache("clear", "--home", tmp_path)
     assert not list(tmp_path.rglob("*.kv"))
     assert CachePrivacy(BlockStore(None), tmp_path, CacheLimits()).rules == rules
+
+
+def test_only_a_confirmed_wipe_deletes_the_files_of_a_home(tmp_path: Path) -> None:
+    wipe = ["leave", "--wipe", "--home", str(tmp_path)]
+    assert put(tmp_path, "owner/first")
+    assert CliRunner().invoke(app, wipe).exit_code == 0, "a cache needs no confirmation"
+    assert not list(tmp_path.rglob("*.kv"))
+    (database := CopyDatabase(tmp_path / DIRECTORY)).write([], {b"digest": b"text"}, [], [])
+    for words in (["clear"], ["off"], ["off", "--mesh"]):
+        cache(*words, "--home", tmp_path)
+    refused = CliRunner().invoke(app, wipe)
+    assert (refused.exit_code, "files and batches" in refused.output, database.path.exists()) == (1, True, True)
+    assert (CliRunner().invoke(app, [*wipe, "--yes"]).exit_code, database.path.exists()) == (0, False)
+
+
+def test_a_join_keeps_the_code_that_leads_back_to_the_files(tmp_path: Path) -> None:
+    join(tmp_path, code := new_join_code().reveal())
+    CopyDatabase(tmp_path / DIRECTORY).write([], {b"digest": b"text"}, [], [])
+    said = CliRunner().invoke(app, ["join", new_join_code().reveal(), "--home", str(tmp_path)]).output
+    (kept,) = tmp_path.glob("other-meshes/*/join-code")
+    assert (kept.read_text().strip(), str(kept) in said, code in said) == (code, True, False)
 
 
 async def test_a_clear_names_the_nodes_that_it_did_not_reach(tmp_path: Path) -> None:

@@ -299,19 +299,17 @@ async def test_a_file_that_was_cut_to_nothing_counts_as_damaged(tmp_path: Path):
     assert StoredHome(tmp_path).store.database.is_damaged
 
 
-async def test_the_file_of_a_later_release_stays_until_it_is_cleared(tmp_path: Path):
+async def test_the_file_of_a_later_release_stays_untouched(tmp_path: Path):
     stored = StoredHome(tmp_path)
     stored.add("file")
     await stored.storage.save()
     with closing(sqlite3.connect(path := stored.store.database.path)) as file:
-        file.execute("PRAGMA user_version = 2")
+        file.execute("PRAGMA user_version = 3")
     data, stored = path.read_bytes(), StoredHome(tmp_path)
     await stored.storage.save()
     with pytest.raises(Refused, match="later release"):
         stored.storage.require_storing()
     assert path.read_bytes() == data
-    await stored.storage.erase_unlisted()
-    assert (path.exists(), stored.storage.failure) == (False, None)
 
 
 @pytest.mark.parametrize("last_mesh", ["mesh", "another"])

@@ -17,7 +17,6 @@ from meshinfer.serving.detached.ledger import CopyLedger
 from meshinfer.serving.detached.privacy import CopyPrivacy
 from meshinfer.serving.detached.store import CopyStore, RequestCopy
 from meshinfer.serving.detached.tombstones import Tombstones
-from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.wire.detached import HeldCopy, JournalAck, JournalUpdate, JournalVersion, RequestHeader
 
 VIEW = CopyView(0.0, 1000.0, NodeId("own"))
@@ -67,7 +66,7 @@ def test_uploads_and_reserved_results_count_towards_a_keys_share(tmp_path: Path)
     ledger.open(header_of("batch", "guest"), VIEW, is_copied=True).journal.reserve(14_000)
     assert (store.admits(2000, "guest"), store.usage(2000, "guest").admits_results) == (False, False)
     assert store.admits(30_000, "")
-    ledger.follow_privacy(CopyPrivacy(CacheRules().cleared("", 1), is_on_disk=True))
+    ledger.follow_privacy(CopyPrivacy(removed_keys=frozenset(["guest"])))
     assert (upload.is_closed, store.used_bytes) == (True, 0)
 
 

@@ -147,16 +147,20 @@ def disks_with_results(cluster: Cluster) -> int:
     return sum(SECRET.encode() in path.read_bytes() for path in paths)
 
 
-@pytest.mark.parametrize("command", ["clear", "off"])
-async def test_the_cache_commands_erase_batches_from_all_disks(command: str, autojump_clock: MockClock):
+async def test_a_batch_goes_on_without_the_cache_and_its_deletion_reaches_all_disks(autojump_clock: MockClock):
     async with Cluster(random.Random(1), speed=SPEED).running(3) as cluster:
+        first, other, _ = cluster.nodes
         equip(cluster, *cluster.nodes)
-        await start(cluster.nodes[0], 10)
-        await when_done(cluster.nodes[0], 10, "completed")
+        await start(first, 100)
+        await when_done(other, 10)
+        await other.serving.cache.switch_mesh(on=False)
+        with pytest.raises(Refused, match="cache is off"):
+            first.serving.batches.require_storing()
+        cluster.kill(first)
+        await when_done(other, 100, "completed")
+        equip(cluster, first := await cluster.restart(first))
+        await cluster.until(lambda: first.serving.batches.store.get(HEADER.request_id).journal.has_result, 60)
+        await trio.sleep(1)
         assert disks_with_results(cluster) == 2
-        caches = cluster.nodes[1].serving.cache
-        await (caches.clear("", None) if command == "clear" else caches.switch_mesh(on=False))
+        await first.serving.batches.delete_all([HEADER])
         await cluster.until(lambda: disks_with_results(cluster) == 0)
-        if command == "off":
-            with pytest.raises(Refused, match="cache is off"):
-                cluster.nodes[0].serving.batches.require_storing()

@@ -123,21 +123,14 @@ async def test_a_conversations_history_is_sent_and_held_once(autojump_clock: Moc
         assert requests_of(other).store.pool.size_bytes < 1.1 * len(CONVERSATION)
 
 
-@pytest.mark.parametrize("command", ["delete", "clear", "off"])
-async def test_a_deletion_reaches_a_laptop_that_was_away_while_the_other_restarted(
-    command: str, autojump_clock: MockClock
-):
+async def test_a_deletion_reaches_a_laptop_that_was_away_while_the_other_restarted(autojump_clock: MockClock):
     async with mesh(1, 2) as cluster:
         stays, sleeps = cluster.nodes
         keep(stays)
         await cluster.until(lambda: len(holders(cluster)) == 2)
         cluster.stop(sleeps)
         await trio.sleep(10)
-        if command == "delete":
-            await requests_of(stays).delete(requests_of(stays).store.get(STORED.request_id))
-        else:
-            cache = stays.serving.cache
-            await (cache.clear("", None) if command == "clear" else cache.switch_mesh(on=False))
+        await requests_of(stays).delete(requests_of(stays).store.get(STORED.request_id))
         await trio.sleep(1)
         assert holders(cluster) == [sleeps]
         cluster.kill(stays)
@@ -146,19 +139,20 @@ async def test_a_deletion_reaches_a_laptop_that_was_away_while_the_other_restart
         await cluster.settle(cluster.live(), 120)
         await trio.sleep(5)
         assert [requests_of(node).store.pool.size_bytes for node in cluster.live()] == [0, 0]
-        keep(stays, replace(STORED, request_id="cd" * 16, cleared_at=requests_of(stays).cleared_at(STORED.model_id)))
-        await trio.sleep(5)
-        assert len(holders(cluster, "cd" * 16)) == (1 if command == "off" else 2)
 
 
-async def test_clearing_the_cache_ends_the_copies_of_a_running_response_but_not_the_response(autojump_clock: MockClock):
+async def test_clearing_and_switching_off_the_cache_keep_the_responses(autojump_clock: MockClock):
     async with mesh(1, 2) as cluster:
         origin, events = cluster.nodes[0], []
+        keep(origin)
         copy = start(origin, cluster.request(PROMPT, 100, SEED, 0))
         await read(origin, copy.request_id, events, 10)
         await origin.serving.cache.clear(cluster.model.model_id, None)
+        await origin.serving.cache.switch_mesh(on=False)
+        keep(origin, replace(STORED, request_id="cd" * 16))
         await read(origin, copy.request_id, events)
-        assert (tokens_in(events), holders(cluster, copy.request_id)) == (exact_answer(PROMPT, SEED, 100), [origin])
+        assert tokens_in(events) == exact_answer(PROMPT, SEED, 100)
+        assert [len(holders(cluster, each)) for each in (STORED.request_id, copy.request_id, "cd" * 16)] == [2, 2, 1]
 
 
 async def test_deleting_a_running_response_stops_it_and_its_readers(autojump_clock: MockClock):
@@ -181,9 +175,8 @@ async def test_deleting_a_running_response_stops_it_and_its_readers(autojump_clo
 async def test_a_node_with_its_cache_off_holds_only_what_its_clients_read(autojump_clock: MockClock):
     async with mesh(1, 2) as cluster:
         origin, other = cluster.nodes
-        keep(origin)
-        await cluster.until(lambda: len(holders(cluster)) == 2)
         await other.serving.cache.switch_node(on=False)
+        keep(origin)
         await trio.sleep(10)
         assert holders(cluster) == [origin]
         assert isinstance(await requests_of(other).find(STORED.request_id, ""), RequestCopy)
@@ -233,7 +226,7 @@ async def test_a_cut_off_deputy_without_readers_does_not_cancel_the_response(aut
         assert copy.journal.outcome == "complete"
 
 
-@pytest.mark.parametrize(("key_id", "copies"), [("", 0), ("own", 0), ("other", 2)])
+@pytest.mark.parametrize(("key_id", "copies"), [("", 2), ("own", 0), ("other", 2)])
 async def test_a_deletion_reaches_copies_that_are_all_away(key_id: str, copies: int, autojump_clock: MockClock):
     async with mesh(1, 2) as cluster:
         stays, sleeps = cluster.nodes

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import random
 import shutil
+import sqlite3
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 import trio
 from trio.testing import MockClock
@@ -19,9 +21,10 @@ from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.detached.journal import value_of
+from meshinfer.serving.detached.ownership import DataRights
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.transport.mesh_key import join
-from meshinfer.wire.detached import RequestHeader, SummariesRequest, result_file_ids
+from meshinfer.wire.detached import RequestHeader, result_file_ids
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_records import DELETION, OWN, PRIVATE, ModelRecord, ModelSettings
 from meshinfer.wire.warning_topics import WarningTopic
@@ -54,8 +57,8 @@ def has(node: SimNode, text: str) -> bool:
     return any(text.encode() in path.read_bytes() for path in node.home.rglob("*") if path.is_file())
 
 
-async def listed(node: SimNode) -> set[str]:
-    return {each.header.request_id for each in await node.serving.batches.summaries(SummariesRequest(""))}
+async def listed(node: SimNode, least: DataRights = DataRights.BY_ID) -> set[str]:
+    return {each.header.request_id for each in await node.serving.batches.listed("", least)}
 
 
 def fill_disk(node: SimNode) -> Any:
@@ -108,7 +111,7 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
 
         laptop = await move(cluster, laptop, OTHER_CODE, None)
         await laptop.serving.cache.clear("", None)
-        assert not has(laptop, "contract")
+        assert has(laptop, "contract")
         assert laptop.block_store.size_bytes == 0
 
 
@@ -212,6 +215,7 @@ async def test_a_laptop_that_rejoins_with_the_new_code_brings_its_only_copy_back
         await removed.serving.planner_client.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
         returned = await move(cluster, removed, stays.roster.roster.code, stays, "returned")
         assert await listed(stays) == {"shared", "only"}
+        assert [await listed(each, DataRights.LISTED) for each in (stays, returned)] == [{"shared"}, {"only"}]
         assert has(stays, "text of only")
         assert own_models(stays) == {"poet"}
         assert returned.serving.planner_client.loads.options_for(cluster.model.model_id)
@@ -239,6 +243,95 @@ async def test_a_removed_laptop_hands_its_copies_over_and_keeps_only_its_own(has
         names = stays.name, "third", removed.name
         assert [has(stays, f"text of {each}") for each in names] == [has_room] * 3
         assert [has(removed, f"text of {each}") for each in names] == [not has_room, not has_room, True]
+
+
+async def test_the_owner_outlasts_a_takeover_and_restarts(autojump_clock: MockClock):
+    async with mesh_of(2) as cluster:
+        sender, other = cluster.nodes
+        await upload(sender, "file")
+        assert await sender.serving.batches.only_here() == []
+        cluster.kill(sender)
+        await cluster.until(lambda: other.serving.batches.store.get("file").is_origin)
+        assert len(await other.serving.batches.only_here()) == 1
+        cluster.kill(other)
+        shutil.rmtree(sender.home / "batches")
+        nodes = await restart_all(cluster, sender, other)
+        assert [await listed(each, DataRights.LISTED) for each in nodes] == [{"file"}, set()]
+
+
+async def restart_all(cluster: Cluster, *ended: SimNode) -> list[SimNode]:
+    nodes = [await cluster.restart(each) for each in ended]
+    for node in nodes[1:]:
+        node.mesh.invite(nodes[0].transport.addresses())
+    await cluster.settle(nodes)
+    await trio.sleep(10)
+    return nodes
+
+
+async def as_of_0_9_0(
+    cluster: Cluster, node: SimNode, copies: dict[str, tuple[int, SimNode, int]], clear: int = 0
+) -> None:
+    """End an agent, and rewrite its home as that release would have it: each copy's epoch, origin and `cleared_at`."""
+    cluster.kill(node)
+    await node.ended.wait()
+    with closing(sqlite3.connect(node.serving.batches.store.database.path)) as file, file:
+        file.execute("PRAGMA user_version = 1")
+        for name, (epoch, origin, cleared_at) in copies.items():
+            state = msgspec.msgpack.decode(
+                file.execute("SELECT state FROM requests WHERE id = ?", (name,)).fetchone()[0]
+            )
+            del state["header"]["laptop_id"]
+            state["header"]["cleared_at"] = cleared_at
+            state["version"] |= {"epoch": epoch, "origin": origin.node_id}
+            file.execute("UPDATE requests SET state = ? WHERE id = ?", (msgspec.msgpack.encode(state), name))
+    rules = {"mesh_id": "", "rules": {"switch": 0, "clears": [["", clear]] if clear else []}}
+    (node.home / "cache-rules.json").write_text(json.dumps(rules))
+
+
+@pytest.mark.parametrize("starts_first", [0, 1])
+async def test_files_of_0_9_0_get_an_owner_only_from_a_copy_that_was_never_taken_over(
+    starts_first: int, autojump_clock: MockClock
+):
+    async with mesh_of(2) as cluster:
+        sender, other = cluster.nodes
+        for name in ("kept", "taken over", "taken during the update"):
+            await upload(sender, name)
+        for node, during in ((sender, (1, sender, 0)), (other, (5, other, 0))):
+            copies = {"kept": (1, sender, 0), "taken over": (2, other, 0), "taken during the update": during}
+            await as_of_0_9_0(cluster, node, copies)
+        for _ in range(2):
+            order = slice(None, None, -1 if starts_first else 1)
+            sender, other = (await restart_all(cluster, *[sender, other][order]))[order]
+            assert await listed(sender, DataRights.LISTED) == {"kept", "taken over", "taken during the update"}
+            assert (await listed(other, DataRights.LISTED), await listed(other, DataRights.OWN)) == (
+                {"taken over"},
+                set(),
+            )
+            cluster.kill(sender)
+            await trio.sleep(10)
+            assert await listed(other, DataRights.LISTED) == {"taken over"}
+            cluster.kill(other)
+
+
+async def test_what_a_clear_of_0_9_0_has_deleted_does_not_return_and_a_new_clear_deletes_nothing(
+    autojump_clock: MockClock,
+):
+    async with mesh_of(2) as cluster:
+        cleared, away = cluster.nodes
+        for name in ("before", "after"):
+            await upload(away, name)
+        await as_of_0_9_0(cluster, away, {"before": (1, away, 0), "after": (1, away, 1000)})
+        await as_of_0_9_0(cluster, cleared, {}, clear=1000)
+        shutil.rmtree(cleared.home / "batches")
+        cleared = await cluster.restart(cleared)
+        await cleared.serving.cache.clear("", None)  # this rewrites the rules before the other laptop has seen them
+        cluster.kill(cleared)
+        away = await cluster.restart(away)
+        await upload(away, "new")
+        cluster.kill(away)
+        for node in await restart_all(cluster, cleared, away):
+            assert await listed(node) == {"after", "new"}
+            assert not has(node, "text of before")
 
 
 async def test_a_running_batch_leaves_a_removed_laptop(autojump_clock: MockClock):
@@ -313,7 +406,7 @@ async def test_one_result_file_is_erased_from_all_disks_while_the_other_stays(au
         equip(cluster, *cluster.nodes)
         await start(cluster.nodes[0], 2)
         await when_done(cluster.nodes[0], 2, "completed")
-        await cluster.nodes[0].serving.batches.delete_unseen(result_file_ids(HEADER.request_id)[0], "", 3600)
+        await cluster.nodes[0].serving.batches.delete_unseen(result_file_ids(HEADER.request_id)[0], None, 3600)
         cluster.kill(cluster.nodes[0])
         await cluster.restart(cluster.nodes[0])
         for node in cluster.live():

@@ -11,9 +11,10 @@ from typing import Any
 
 import trio
 
+from meshinfer.base.ids import handle_of
 from meshinfer.testing.clocks import shared_time
 from meshinfer.testing.exact_answers import exact_answer
-from tests.tools.product.history import ActionSpan, ModelDemand, RunHistory, StoredObject, action, one_of
+from tests.tools.product.history import ActionSpan, BulkDeletion, ModelDemand, RunHistory, StoredObject, action, one_of
 from tests.tools.product.laptops import (
     EMBEDDER,
     MAX_CONTEXT_TOKENS,
@@ -22,7 +23,7 @@ from tests.tools.product.laptops import (
     HouseholdLaptop,
     HttpReply,
 )
-from tests.tools.product.promises import BULKY_ROWS, check_error, check_wait, response_text
+from tests.tools.product.promises import BULKY_ROWS, check_error, check_wait, look_around, response_text
 from tests.tools.text import tiny_tokenizer
 
 _PRIORITIES = {"priority": -100, "default": 0, "flex": 100}
@@ -298,14 +299,45 @@ async def _delete(history: RunHistory, rng: random.Random) -> None:
             stored.deleted_at = min(stored.deleted_at, shared_time())
 
 
+@action("client", "DELETE /stored")
+async def _delete_all(history: RunHistory, rng: random.Random) -> None:
+    """A guest or a laptop's owner deletes all that they have stored."""
+    key, laptop = rng.choice(history.keys), history.entry(rng)
+    if (stored := one_of(rng, history.objects)) and rng.random() < 0.5:
+        key, laptop = stored.key, laptop if stored.key else stored.laptop
+    own = [each for each in history.objects if each.belongs_to(key, laptop)]
+    history.note(f"{_who(key)} deletes everything at {laptop.name}")
+    history.deletions.append(BulkDeletion(key, laptop, span := ActionSpan("delete all")))
+    with history.disturbing("delete all"):
+        reply = await laptop.call("DELETE", "/stored", key=key)
+    span.end = shared_time()
+    # It finds only what the present laptops have.
+    for each in own if reply.status == 200 else ():
+        if history.is_calm(each.created.start, but=("delete all",)):
+            each.deleted_at = min(each.deleted_at, span.end)
+
+
 @action("client")
 async def _pry(history: RunHistory, rng: random.Random) -> None:
-    """A guest tries to read and to delete what belongs to somebody else."""
-    stored = one_of(rng, history.objects)
-    if stored and (key := one_of(rng, [each for each in history.keys[1:] if each != stored.key])):
-        for method in ("GET", "DELETE"):
-            reply = await history.entry(rng).call(method, stored.path, key=key)
-            history.require(reply.status != 200, "share", f"another key may {method} {stored.path}")
+    """Everybody looks around. Then each tries to read and to delete what belongs to somebody else, and may stop it."""
+    await look_around(history)
+    if not (stored := one_of(rng, history.objects)):
+        return
+    by_handle = stored.path.replace(stored.secret, handle_of(stored.secret))
+    for key, laptop in [(key, laptop) for key in history.keys for laptop in history.household.members]:
+        if stored.belongs_to(key, laptop):
+            continue
+        # The id admits any laptop's owner to what a laptop's owner has sent.
+        for path in (by_handle, *([stored.path] if key != stored.key else [])):
+            read, deleted = [await laptop.call(method, path, key=key) for method in ("GET", "DELETE")]
+            shows_progress = path == by_handle and stored.kind == "batch" and not key
+            history.require(read.status != 200 or shows_progress, "privacy", f"{_who(key)} reads {path}")
+            history.require(deleted.status != 200, "named", f"{_who(key)} deletes {path}")
+            history.outcomes.append("another's data refused")
+    if stored.kind == "batch" and rng.random() < 0.3:
+        stored.may_be_cancelled = True
+        if (await history.entry(rng).call("POST", f"{by_handle}/cancel")).status == 200:
+            history.outcomes.append("batch stopped by its handle")
 
 
 @action("client", "DELETE /v1/chat/completions/{completion_id}", "POST /v1/cancel/{request_id}")

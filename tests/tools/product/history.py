@@ -7,14 +7,28 @@ import random
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import trio
 
+from meshinfer.base.ids import handle_of
 from meshinfer.testing.clocks import shared_time
 from tests.tools.product.laptops import HouseholdLaptop, SimHousehold
 
-Topic = Literal["text", "rows", "priority", "report", "share", "mesh", "durability", "deletion", "progress", "rest"]
+Topic = Literal[
+    "text",
+    "rows",
+    "priority",
+    "report",
+    "share",
+    "privacy",
+    "mesh",
+    "durability",
+    "named",
+    "deletion",
+    "progress",
+    "rest",
+]
 """The promises. `promises.py` states each."""
 RECOVERY_SECONDS = 25.0
 """How long after a fault or a command its effects may last: detection, reconnection and a reload."""
@@ -44,6 +58,10 @@ class ModelDemand:
     span: ActionSpan
     batch_id: str = ""
 
+    def is_named_in(self, report: bytes) -> bool:
+        """Whether a report names its batch: by the id for its sender, and by the handle for others."""
+        return any(each.encode() in report for each in (self.batch_id, handle_of(self.batch_id[-32:])))
+
 
 @dataclass(eq=False, slots=True)
 class StoredObject:
@@ -62,12 +80,29 @@ class StoredObject:
     deleted_at: float = math.inf
     """When its deletion was acknowledged."""
     may_be_gone: bool = False
-    """Whether somebody has tried to delete it."""
+    """Whether its owner has tried to delete it."""
     may_be_cancelled: bool = False
 
     @property
     def object_id(self) -> str:
         return self.path.rpartition("/")[2]
+
+    @property
+    def secret(self) -> str:
+        """The part of its id that others must not learn."""
+        return self.path[-32:]
+
+    def belongs_to(self, key: str, laptop: HouseholdLaptop) -> bool:
+        """Whether a caller with this key at this laptop is its owner."""
+        return key == self.key and (bool(key) or laptop is self.laptop)
+
+
+class BulkDeletion(NamedTuple):
+    """The removal of a key, or a caller's deletion of all that it has stored."""
+
+    key: str
+    laptop: HouseholdLaptop
+    span: ActionSpan
 
 
 @dataclass
@@ -79,8 +114,12 @@ class RunHistory:
     """The valid keys. The owner's is empty."""
     key_names: dict[str, str] = field(default_factory=dict[str, str])
     removed_keys: list[str] = field(default_factory=list[str])
-    deletions: list[tuple[str | None, float, float]] = field(default_factory=list[tuple[str | None, float, float]])
-    """The acknowledged removals of a key and, with None as the key, clears of the cache, with their start and end."""
+    revoked_keys: list[str] = field(default_factory=list[str])
+    """Those of `removed_keys` whose removal was acknowledged."""
+    deletions: list[BulkDeletion] = field(default_factory=list[BulkDeletion])
+    """Those that were tried."""
+    logged: list[str] = field(default_factory=list[str])
+    """All that the agents have logged, at any level."""
     context_tokens: dict[str, int] = field(default_factory=dict[str, int])
     """Each model's context in the healthy mesh."""
     disturbances: list[ActionSpan] = field(default_factory=list[ActionSpan])

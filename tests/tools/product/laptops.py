@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 from starlette.types import ASGIApp, Message
@@ -85,6 +85,13 @@ class HttpReply:
         return self.json.get("code") or self.json["error"]["code"]
 
 
+class HttpExchange(NamedTuple):
+    key: str
+    request: bytes
+    """The path and the body."""
+    reply: HttpReply
+
+
 @dataclass(eq=False)
 class HouseholdLaptop:
     """A home, and the agent that runs in it at present."""
@@ -101,6 +108,8 @@ class HouseholdLaptop:
     is_disk_full: bool = False
     gpu: SimGpu = field(default_factory=SimGpu)
     connections: set[trio.CancelScope] = field(default_factory=set[trio.CancelScope])
+    exchanges: list[HttpExchange] = field(default_factory=list[HttpExchange])
+    """All that its callers have sent and received."""
 
     @property
     def name(self) -> str:
@@ -129,6 +138,7 @@ class HouseholdLaptop:
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         fields = {"host": "localhost", "content-length": str(len(data) + (not is_complete)), **(headers or {})}
         fields |= {"authorization": f"Bearer {key}"} if key else {}
+        self.exchanges.append(HttpExchange(key, path.encode() + data, reply))
         path, _, query = path.partition("?")
         scope = {
             "type": "http",

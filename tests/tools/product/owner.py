@@ -11,9 +11,15 @@ import trio
 from meshinfer.base.ids import ModelId
 from meshinfer.testing.clocks import shared_time
 from meshinfer.wire.codec import PROTOCOL_VERSION
-from tests.tools.product.history import RunHistory, action, one_of
+from tests.tools.product.history import ActionSpan, BulkDeletion, RunHistory, action, one_of
 from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, HttpReply
-from tests.tools.product.promises import check_removed_laptop, check_stays_unloaded, found_in, loaded_models
+from tests.tools.product.promises import (
+    check_removed_laptop,
+    check_stays_unloaded,
+    found_in,
+    loaded_models,
+    may_be_deleted,
+)
 
 _SECONDS = (3, 12, 30)
 """How long a state lasts. The longest exceeds the time for which a request waits for a laptop."""
@@ -101,7 +107,7 @@ async def _delete_model(history: RunHistory, rng: random.Random) -> None:
                 each for each in history.demands if model in each.models and each.span.overlaps(start - 5, math.inf)
             ]
             if wanting and all(each.batch_id and each.span.start < start - 2 for each in wanting):
-                is_named = any(each.batch_id.encode() in reply.body for each in wanting)
+                is_named = any(each.is_named_in(reply.body) for each in wanting)
                 history.require(is_named, "report", f"the refusal names no batch: {reply.body[:300]!r}")
         await trio.sleep(rng.choice(_SECONDS))
         this_node.announce(models=held)
@@ -122,9 +128,9 @@ async def _save_chat(history: RunHistory, rng: random.Random) -> None:
         for key in history.keys:
             reply = await other.call("GET", "/api/tags", key=key)
             is_listed, is_owner = f"{name}:".encode() in reply.body, other is laptop and not key
-            history.require(is_owner or not is_listed, "share", f"{other.name} lists another's saved chat")
+            history.require(is_owner or not is_listed, "privacy", f"{other.name} lists another's saved chat")
         copies = [] if other is laptop else found_in(other.node.home, [name.encode()])
-        history.require(not copies, "share", f"{other.name} has a copy of a saved chat")
+        history.require(not copies, "privacy", f"{other.name} has a copy of a saved chat")
     history.outcomes.append("saved chat")
 
 
@@ -242,8 +248,18 @@ async def _replace_key(history: RunHistory, rng: random.Random) -> None:
     history.keys.remove(key)
     with history.disturbing("remove a key"):
         history.removed_keys.append(key)
-        if (await _command(history, laptop, "DELETE", "/keys/ann")).status == 200 and laptop.is_member:
-            history.deletions.append((key, shared_time(), shared_time()))
+        start = shared_time()
+        held = [each for each in history.objects if each.key == key and not may_be_deleted(history, each)]
+        reply = await _command(history, laptop, "DELETE", "/keys/ann")
+        if held and history.is_calm(min(each.created.start for each in held), but=("remove a key",)):
+            is_asked = reply.status == 409 or all(may_be_deleted(history, each) for each in held)
+            history.require(is_asked, "named", "a key was removed with its data, and nobody was asked")
+            history.outcomes.append("removal of a key was confirmed")
+        history.deletions.append(BulkDeletion(key, laptop, ActionSpan("remove a key", start)))
+        if reply.status == 409:
+            reply = await _command(history, laptop, "DELETE", "/keys/ann?delete_data=true")
+        if reply.status == 200 and laptop.is_member:
+            history.revoked_keys.append(key)
         if (reply := await _command(history, laptop, "POST", "/keys", {"name": "cleo"})).status == 201:
             await trio.sleep(3)
             history.keys.append(reply.json["key"])
@@ -251,18 +267,18 @@ async def _replace_key(history: RunHistory, rng: random.Random) -> None:
 
 @action("owner", "DELETE /cache")
 async def _clear_cache(history: RunHistory, rng: random.Random) -> None:
-    laptop, start = history.entry(rng), shared_time()
     with history.disturbing("clear the cache"):
-        if (await _command(history, laptop, "DELETE", "/cache")).status == 200 and laptop.is_member:
-            history.deletions.append((None, start, shared_time()))
+        await _command(
+            history, history.entry(rng), "DELETE", rng.choice(("/cache", f"/cache?model={_busy_model(history, rng)}"))
+        )
 
 
 @action("owner", "PUT /cache")
 async def _cache_off(history: RunHistory, rng: random.Random) -> None:
-    """Switch one laptop's cache off for a while, which deletes its copies."""
+    """Switch the cache of one laptop or of the mesh off for a while."""
+    scope = rng.choice(("node", "mesh"))
     with history.taking(rng, "cache off") as laptop:
         if laptop:
-            history.lost_disks += 1
-            await _command(history, laptop, "PUT", "/cache", {"enabled": False})
+            await _command(history, laptop, "PUT", "/cache", {"enabled": False, "scope": scope})
             await trio.sleep(rng.choice(_SECONDS))
-            await _command(history, laptop, "PUT", "/cache", {"enabled": True})
+            await _command(history, laptop, "PUT", "/cache", {"enabled": True, "scope": scope})

@@ -6,9 +6,11 @@
 | rows | A row has one result. It fails only if it would fail in the healthy mesh, or its batch was cancelled. |
 | priority | The owner's request waits for less urgent work only briefly. Nothing evicts a pinned model. |
 | report | What a command has reported stays true until a later request, unless it has named the reason. |
-| share | No key exceeds its share, or reads another's data. |
+| share | No key exceeds its share. |
+| privacy | Nobody reads another's data. No reply, log or list of deletions has its id or its text. |
 | mesh | Nothing reaches another mesh, and a removed laptop deletes the others' data. |
 | durability | Acknowledged data is there after the losses that the manual covers. |
+| named | Nothing is deleted that its owner did not name, except with its key or its laptop. |
 | deletion | Deleted data is not served, and is in no file. |
 | progress | All accepted work ends, and the mesh does not stand idle beside it. |
 | rest | No session, claim, lease or task is left, nothing has raised, and the mesh becomes dormant. |
@@ -44,6 +46,8 @@ _REST_SECONDS = 150.0
 _AFTER_DISTURBANCE = TYPED | {
     *("refused", "disconnected", "invalid_api_key", "previous_response_not_found", "context_length_exceeded")
 }
+_LOSSES = ("kill", "leave", "update", "remove", "join another mesh")
+"""The disturbances in which an agent ends, and loses what is only in its memory."""
 _ENDED = ("completed", "incomplete", "failed", "cancelled", "expired")
 
 
@@ -73,8 +77,8 @@ def check_error(history: RunHistory, demand: ModelDemand, code: str, reply: Http
         is_lost = code == "previous_response_not_found" and history.disturbances
         history.require(is_lost, "text", f"a request failed in a calm mesh: {reply.body[-400:]!r}")
     else:
-        is_deleted = code == "not_found" and any("cache" in each.name for each in history.disturbances)
-        is_named = code in _AFTER_DISTURBANCE or is_deleted or (code == "not_found" and history.removed_keys)
+        is_deleted = code == "not_found" and any(each.key == demand.key for each in history.deletions)
+        is_named = code in _AFTER_DISTURBANCE or is_deleted
         history.require(is_named, "text", repr(reply.body[-400:]))
 
 
@@ -104,7 +108,7 @@ async def check_stays_unloaded(history: RunHistory, model: str, start: float, re
     if history.is_calm(start, but=("unload",)) and all(
         each.batch_id and each.span.start < start - 2 for each in wanting
     ):
-        is_named = any(each.batch_id.encode() in report for each in wanting)
+        is_named = any(each.is_named_in(report) for each in wanting)
         history.require(is_named, "report", f"{model} is loaded again, but the command said only {report[:300]!r}")
         history.outcomes.append("command named a batch")
     return None
@@ -172,8 +176,44 @@ def _is_bulky(stored: StoredObject) -> bool:
 
 async def _running(history: RunHistory, stored: StoredObject, rng: random.Random) -> Any:
     """The state of a batch or a background response that has not ended."""
-    reply = await history.entry(rng).call("GET", stored.path) if stored.demand else HttpReply()
+    reply = await history.entry(rng).call("GET", stored.path, key=stored.key) if stored.demand else HttpReply()
     return reply.json if reply.status == 200 and reply.json["status"] not in _ENDED else None
+
+
+async def look_around(history: RunHistory) -> None:
+    """Have every caller ask every laptop for its lists and its state. `check_privacy` searches the replies."""
+    for laptop in history.household.members:
+        for key in history.keys:
+            for path in ("/v1/files", "/v1/batches?others=true", *(() if key else ("/state", "/metrics"))):
+                await laptop.call("GET", path, key=key)
+            with trio.move_on_after(0.1):
+                await laptop.call("GET", "/events", key=key)
+
+
+async def check_privacy(history: RunHistory) -> None:
+    """Search all that callers have received, the logs and the lists of deletions for the secrets of others."""
+    if history.objects:
+        await look_around(history)
+    laptops = history.household.laptops
+    tombstones = [
+        path.read_text(encoding="utf-8") for each in laptops for path in each.node.home.rglob("deleted-*.json")
+    ]
+    exchanges = [(laptop, each) for laptop in laptops for each in laptop.exchanges]
+    public = "\n".join([*history.logged, *tombstones]).encode()
+    for stored in history.objects:
+        secrets = [each for each in (stored.secret.encode(), stored.canary) if each]
+        history.require(
+            not any(each in public for each in secrets), "privacy", f"a log or a tombstone has {stored.path}"
+        )
+        for laptop, (key, request, reply) in exchanges:
+            if not stored.belongs_to(key, laptop) and any(
+                each in reply.body and each not in request for each in secrets
+            ):
+                # Whoever has an id is the sender, and may learn the ids that it refers to.
+                given = (each for each in history.objects if each.secret.encode() in request)
+                is_sender = any(each.key == key == stored.key for each in given)
+                history.require(is_sender, "privacy", f"{request[:99]!r} at {laptop.name} reveals {stored.path}")
+        history.outcomes.append("privacy checked")
 
 
 async def check_objects(history: RunHistory) -> None:
@@ -181,13 +221,21 @@ async def check_objects(history: RunHistory) -> None:
     gone = [*history.dropped_canaries]
     for index, stored in enumerate(history.objects):
         laptop = history.entry(random.Random(index))
-        reply = await laptop.call("GET", stored.path + "/content" * (stored.kind == "file"))
+        reply = await laptop.call("GET", stored.path + "/content" * (stored.kind == "file"), key=stored.key)
         if _is_deleted(history, stored):
-            history.require(reply.status == 404, "deletion", f"the deleted {stored.path} gets {reply.status}")
+            history.require(
+                reply.status == (401 if stored.key in history.revoked_keys else 404),
+                "deletion",
+                f"the deleted {stored.path} gets {reply.status}",
+            )
             history.outcomes.append("deletion checked")
             gone.append(stored.canary)
         elif reply.status != 200:
-            history.require(_may_be_lost(history, stored), "durability", f"{stored.path} gets {reply.body[:300]!r}")
+            was_at_risk = any(each.name in _LOSSES for each in history.disturbances)
+            is_excused = may_be_deleted(history, stored) or _may_be_lost(history, stored)
+            history.require(
+                is_excused, "durability" if was_at_risk else "named", f"{stored.path} gets {reply.body[:300]!r}"
+            )
         elif stored.kind == "file":
             history.require(reply.body == stored.expected, "durability", f"{stored.path} has changed")
         elif stored.kind == "batch":
@@ -208,17 +256,24 @@ async def check_objects(history: RunHistory) -> None:
 
 def _is_deleted(history: RunHistory, stored: StoredObject) -> bool:
     """Whether a deletion must have reached the object. One that a departed laptop took may have gone with it."""
-    by_rule = (key == stored.key or (key is None and stored.created.end < start) for key, start, _ in history.deletions)
-    is_running_response = stored.kind == "response" and stored.demand and stored.key not in history.removed_keys
-    return not history.has_shrunk and (stored.deleted_at < math.inf or (any(by_rule) and not is_running_response))
+    return not history.has_shrunk and (stored.deleted_at < math.inf or stored.key in history.revoked_keys)
+
+
+def may_be_deleted(history: RunHistory, stored: StoredObject) -> bool:
+    """Whether its owner has named it in a deletion, or its key is being removed."""
+    bulk = (each for each in history.deletions if stored.created.start <= each.span.end)
+    return stored.may_be_gone or any(stored.belongs_to(each.key, each.laptop) for each in bulk)
 
 
 def _may_be_lost(history: RunHistory, stored: StoredObject) -> bool:
-    since = [each.name for each in history.disturbances if each.end > stored.created.start - RECOVERY_SECONDS]
-    if stored.may_be_gone or stored.key in history.removed_keys or "clear the cache" in since:
-        return True
-    if stored.kind == "response":  # it is only in memory
-        return bool(since)
+    if stored.kind == "response":  # it is only in memory, and only its own laptop knows it if the cache was off
+        start, end = stored.created.start - RECOVERY_SECONDS, stored.created.end
+        return any(
+            each.overlaps(start, math.inf)
+            if each.name in _LOSSES
+            else each.name == "cache off" and each.overlaps(start, end)
+            for each in history.disturbances
+        )
     had_two_copies = history.is_calm(stored.created.start, stored.created.end)
     return history.lost_disks > had_two_copies or (history.has_shrunk and not had_two_copies)
 
@@ -237,7 +292,7 @@ def _check_response(history: RunHistory, stored: StoredObject, response: Any) ->
 async def _check_rows(history: RunHistory, stored: StoredObject, laptop: HouseholdLaptop, batch: Any) -> None:
     expected = cast("dict[str, str | None]", stored.expected)
     files = [batch[name] for name in ("output_file_id", "error_file_id") if batch[name]]
-    replies = [await laptop.call("GET", f"/v1/files/{each}/content") for each in files]
+    replies = [await laptop.call("GET", f"/v1/files/{each}/content", key=stored.key) for each in files]
     rows = [json.loads(line) for reply in replies for line in reply.body.splitlines()]
     is_whole = sorted(each.get("custom_id", "") for each in rows) == sorted(expected)
     history.require(is_whole, "rows", f"{len(rows)} results for {len(expected)} rows: {batch}")

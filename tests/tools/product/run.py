@@ -124,6 +124,7 @@ async def _play(result: RunResult) -> None:
                     nursery.start_soon(promises.watch, history)
                     await _act_all(history, result)
                     await promises.check_work_ends(history)
+                    await promises.check_privacy(history)
                     await promises.check_objects(history)
                     await promises.check_rest(history)
                     nursery.cancel_scope.cancel()
@@ -192,12 +193,18 @@ def _logged_bugs(history: RunHistory) -> Generator[None]:
 
     class Handler(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            history.note(f"    {record.name}: {self.format(record)}")
+            history.logged.append(text := self.format(record))
+            if record.levelno < logging.WARNING:
+                return
+            history.note(f"    {record.name}: {text}")
             history.require(not record.exc_info, "rest", f"an agent has logged an exception: {record.getMessage()}")
 
     logger, handler = logging.getLogger("meshinfer"), Handler()
+    level = logger.level
+    logger.setLevel(logging.DEBUG)
     logger.addHandler(handler)
     try:
         yield
     finally:
         logger.removeHandler(handler)
+        logger.setLevel(level)

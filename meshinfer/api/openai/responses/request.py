@@ -239,7 +239,6 @@ class ResponsesApi:
                     history=history,
                     model_id=facts.model_id,
                     is_copied=facts.allows_copies,
-                    cleared_at=facts.cleared_at,
                 )
                 self.memory.keep(remembered)
 

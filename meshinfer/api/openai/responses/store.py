@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
@@ -87,11 +87,6 @@ class Remembered:
     model_id: str = ""
     is_copied: bool = True
     """Whether other nodes may hold the response."""
-    cleared_at: int = 0
-
-    def is_visible_to(self, client_key_id: str) -> bool:
-        """Whether this key may read the response. The owner sees all responses, and a client key only its own."""
-        return client_key_id in {"", self.client_key_id}
 
 
 class StoredResponses:
@@ -103,7 +98,6 @@ class StoredResponses:
     def keep(self, remembered: Remembered) -> None:
         request_id = SessionId(remembered.response["id"].removeprefix("resp_"))
         header = RequestHeader(request_id, RESPONSES, remembered.client_key_id, remembered.model_id, LIFE_SECONDS)
-        header = replace(header, cleared_at=remembered.cleared_at)
         values = result_values(remembered.response, remembered.history)
         self.requests.keep(header, values, is_copied=remembered.is_copied)
 
