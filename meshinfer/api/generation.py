@@ -250,11 +250,11 @@ class Generation:
     ) -> LaidOutImages:
         workload = workload_of(self.request, card, self._settings)
         sizes = [(image.width, image.height) for image in images]
-        caller = self.context.priority, self.client_key_id
+        priority, key_id = self.context.priority, self.client_key_id
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._report_loading, card, report)
             try:
-                layouts = await self._backend.image_layouts(card.model_id, workload, sizes, *caller)
+                layouts = await self._backend.image_layouts(card.model_id, workload, sizes, priority, key_id)
             except MeshinferError as error:  # re-raised outside the nursery, to avoid an exception group
                 layouts = error
             nursery.cancel_scope.cancel()

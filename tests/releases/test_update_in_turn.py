@@ -9,7 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from meshinfer.cli.app import app
 from meshinfer.system.agent_process import RunningAgent
 from tests.e2e.mesh import SETTLE_SECONDS
 from tests.releases.code import LAST_RELEASE, unpack_release
@@ -63,6 +65,9 @@ def test_an_update_in_turn_is_explained_and_loses_nothing(tmp_path: Path) -> Non
         file = HTTP.post(f"{second.url}/v1/files", data={"purpose": "batch"}, files={"file": rows.encode()}).json()
         order = {"input_file_id": file["id"], "endpoint": "/v1/completions"}
         batch = f"/v1/batches/{HTTP.post(f'{second.url}/v1/batches', json=order).json()['id']}"
+
+        refused = CliRunner().invoke(app, ["cache", "clear", "--api", second.url, "--home", str(second.home / "none")])
+        assert "earlier release" in refused.output, "that agent's clear would delete the batch"
 
         first = update("n0")
         wait_for(

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, NotFound, Refused
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
@@ -57,6 +57,15 @@ def update_selected(api: str | None, home: Path | None) -> None:
         from meshinfer.cli.agents.stale_agent import update_agent
 
         update_agent(place)
+
+
+def require_sparing_agent(url: str, api_key: str) -> None:
+    """Raise Refused for an agent of the last release, which deletes batches with a cache or a key, and asks nobody."""
+    try:
+        get(url, api_key, "/stored")
+    except NotFound:
+        what = "the agent still runs an earlier release, which would also delete files and batches"
+        raise Refused(what, do="run `meshinfer restart` first") from None
 
 
 def mesh_model(url: str, api_key: str, name: str) -> str:
