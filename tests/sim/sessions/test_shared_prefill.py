@@ -15,7 +15,7 @@ from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.planning.costs.chunks import reserved_scores
 from meshinfer.planning.model_card import TensorBytes
-from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.planning.workload import Workload
 from meshinfer.serving.seats.backups import BATTERY_SECONDS
 from meshinfer.system.hardware.power import Battery
 from meshinfer.testing.cluster import SimNode
@@ -123,12 +123,11 @@ def test_plain_blocks_of_an_earlier_release_give_their_hit_and_reach_a_helper_on
 @pytest.mark.parametrize("helper_gib", [48, 20], ids=["standby", "some layers"])
 def test_a_mixture_of_experts_is_shared_in_large_steps(helper_gib: int) -> None:
     async def scenario(mesh: TimedMesh) -> None:
-        pipeline = Constraints(strategy="pipeline")  # on a cable, a tensor group would be faster
-        await mesh.respond(mesh.text(8000), 1, constraints=pipeline)
+        await mesh.respond(mesh.text(8000), 1)
         await trio.sleep(15)
         calls = computed(mesh)
 
-        await mesh.respond(mesh.text(8000), 1, constraints=pipeline)
+        await mesh.respond(mesh.text(8000), 1)
 
         assert {node_id for node_id, each in calls if len(each) == 1024} == {each.node_id for each in mesh.nodes}
 
