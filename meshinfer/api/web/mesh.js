@@ -42,7 +42,7 @@ export function Mesh() {
   </div>
   <div class="page" id="mesh-details">
     <${Warnings} />
-    ${Object.values(otherReleases).map(({ node_id: id, summary, remedy }) => html`<${Problem} key=${id} error=${{ message: `${summary}. ${remedy[0].toUpperCase()}${remedy.slice(1)}.` }} role=${null} />`)}
+    ${Object.values(otherReleases).map(({ node_id: id, summary, remedy }) => html`<${Problem} key=${id} error=${{ message: summary }} sentence=${`${summary}.`} advice=${said(`${remedy}.`)} fix=${false} role=${null} />`)}
     ${inOrder(nodes).map((id) => html`<${Troubles} key=${id} node=${nodes[id]} />`)}
     <${Away} />
     <${Losses} />

@@ -24,6 +24,7 @@ from meshinfer.base.units import GIB, MIB
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.topology.card import TransferReport
 from meshinfer.wire.model_copies import CopiesReport
+from meshinfer.wire.roster import RosterEntry
 from tests.api.admin.test_forms import as_windows
 from tests.models.sources.test_local import in_ollama
 from tests.tools.backend import NODE_IDS, Script
@@ -309,6 +310,17 @@ def test_the_mesh_shows_who_joined_who_is_lost_and_why(start_node: Callable[...,
         node.run(lambda: node.backend.set_card(NODE_IDS[0], blocked=(NODE_IDS[2],)))
         expect(page.get_by_role("heading", name="laptop-1 is leaving")).to_be_visible()
         expect(page.get_by_role("heading", name="laptop-2 half reachable")).to_be_visible()
+
+
+def test_the_mesh_names_a_laptop_that_waits_for_its_update(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    node.backend.roster.roster = node.backend.roster.roster.with_members([RosterEntry(NodeId("12D3KooWOld"), "dora")])
+    with open_page(node, "#/mesh") as page:
+        problem = page.locator(".problem", has_text=re.compile("dora was last seen with an older meshinfer"))
+        expect(problem.get_by_text("Update dora")).to_be_visible()
+        expect(page.get_by_role("rowheader", name="laptop-0 this node")).to_be_visible()
 
 
 def test_the_invitation_notices_the_new_node(start_node: Callable[..., Any], open_page: Callable[..., Any]):
