@@ -121,6 +121,7 @@ class FakeRoster:
     """Implements `api.backend.MeshRoster`."""
 
     roster: Roster
+    is_outcast: bool = False
 
     def check_may_remove(self) -> None:
         """This node was never removed."""

@@ -114,7 +114,9 @@ class _PauseBody(Strict):
 
 def other_releases(backend: Backend) -> list[OtherRelease]:
     """The absent laptops of the roster that were last seen with another protocol version."""
-    members, present = backend.roster.roster.members if backend.roster else (), backend.topology().by_id
+    if backend.roster is None or backend.roster.is_outcast:  # a removed laptop does not learn of the others' updates
+        return []
+    members, present = backend.roster.roster.members, backend.topology().by_id
     absent = (each for each in members if each.node_id not in present and not each.main_node_id)
     return [_other_release(each) for each in absent if each.protocol != PROTOCOL_VERSION]
 

@@ -80,3 +80,9 @@ async def test_a_pause_has_an_end_only_if_one_is_given(tmp_path: Path) -> None:
         ] == server.backend.pausing.until
         assert (await server.http("PUT", "/pause", json={"seconds": -1})).status_code == 400
         assert not (await server.http("DELETE", "/pause")).json()["paused"]
+
+
+async def test_a_removed_laptop_asks_no_member_to_update(tmp_path: Path) -> None:
+    async with running(tmp_path, backend=(backend := with_members(tmp_path, *OTHERS))) as server:
+        backend.roster.is_outcast = True
+        assert (await server.http("GET", "/members")).json()["other_releases"] == []
