@@ -14,7 +14,8 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 import meshinfer
-from meshinfer.models.formats.extras import HEIC_MIN_VERSION, HEIC_PACKAGE, LLAMA_PACKAGE, LLAMA_VERSION
+from meshinfer.api.images.decoding import HEIC_MIN_VERSION, HEIC_PACKAGE
+from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.system.locked_install import LOCK
 from scripts.check_wheels import PYTHONS, requirement_sets
 from scripts.test_needs import needs_of

@@ -12,6 +12,7 @@ import io
 import math
 import re
 from contextlib import suppress
+from importlib import metadata
 from typing import cast
 
 from PIL import ExifTags, ImageChops, ImageCms, ImageFilter
@@ -19,7 +20,6 @@ from PIL import Image as Pillow
 
 from meshinfer.base.errors import BadInput
 from meshinfer.documents.pictures import page_frames
-from meshinfer.models.formats.extras import HEIC, install_command, installed_extras, is_at_least
 from meshinfer.wire.images import MAX_IMAGE_BYTES, MAX_IMAGE_PIXELS, Image
 
 MAX_PIXELS = 8192 * 8192
@@ -39,6 +39,8 @@ _FORMATS = ("JPEG", "PNG", "WEBP", "GIF", "AVIF", "BMP", "TIFF")
 """The accepted image formats besides HEIF. Pillow supports more, but some of its decoders run external programs."""
 _EXPECTED = "PNG, JPEG, WebP, GIF, HEIC, AVIF, BMP or TIFF"
 _HEIF_HEADER = re.compile(rb"....ftyp(he[iv][cxms]|m[is]f1)", re.DOTALL)
+HEIC_PACKAGE, HEIC_MIN_VERSION = "pillow-heif", "1.9"
+"""The lower bound in pyproject.toml. Older versions bundle an older libheif, so they are treated as not installed."""
 OUTDATED_DECODER = "outdated_decoder"
 """The `reason` of the error that is raised if libheif is older than `_MIN_LIBHEIF`."""
 _MIN_LIBHEIF = "1.23.7"
@@ -119,6 +121,19 @@ def _decode(file: bytes, is_low_detail: bool) -> Image:
     return Image(hashlib.sha256(out.getbuffer()).digest(), *picture.size, out.getvalue())
 
 
+def has_heic_decoder() -> bool:
+    """Whether an accepted version of pillow-heif is installed. Not cached, so a new installation is seen at once."""
+    with suppress(metadata.PackageNotFoundError):
+        return _is_at_least(metadata.version(HEIC_PACKAGE) or "", HEIC_MIN_VERSION)
+    return False
+
+
+def _is_at_least(version: str, minimum: str) -> bool:
+    """Compare two versions by their numbers. An empty `version` is older than any other."""
+    found, needed = ([int(number) for number in re.findall(r"\d+", each)] for each in (version, minimum))
+    return found >= needed
+
+
 def _load_heif_decoder() -> None:
     """Register pillow-heif with Pillow, in place of any other HEIF plugin.
 
@@ -127,12 +142,12 @@ def _load_heif_decoder() -> None:
     """
     importlib.invalidate_caches()
     # Do not import an outdated package: this process could not load its replacement, and Windows would lock its files.
-    if HEIC in installed_extras():
+    if has_heic_decoder():
         with suppress(ImportError):
             library = importlib.import_module("pillow_heif")
             # Check the loaded library, because pillow-heif uses the system's libheif if it was built from source.
             version = library.libheif_version()
-            if not is_at_least(version, _MIN_LIBHEIF):
+            if not _is_at_least(version, _MIN_LIBHEIF):
                 raise BadInput(
                     f"is a HEIC photo, and this node's libheif {version} lacks security fixes",
                     do=f"update libheif to {_MIN_LIBHEIF} or install the wheel of pillow-heif, or send a JPEG",
@@ -142,7 +157,7 @@ def _load_heif_decoder() -> None:
             return
     raise BadInput(
         "is a HEIC photo, and this node has no decoder for that format",
-        do=f"run `{install_command(HEIC)}` on it, or send a JPEG",
+        do=f"install {HEIC_PACKAGE} {HEIC_MIN_VERSION} or later in meshinfer's environment there, or send a JPEG",
     )
 
 

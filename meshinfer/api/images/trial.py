@@ -6,10 +6,9 @@ import io
 
 from PIL import Image as Pillow
 
-from meshinfer.api.images.decoding import OUTDATED_DECODER, decode
+from meshinfer.api.images.decoding import OUTDATED_DECODER, decode, has_heic_decoder
 from meshinfer.base.errors import BadInput
 from meshinfer.documents.formats import file_in
-from meshinfer.models.formats.extras import HEIC, installed_extras
 
 # The AVIF and HEIC samples are embedded, because their encoders are slow or missing.
 _AVIF = (
@@ -37,7 +36,7 @@ def decode_trial_files() -> None:
         decode(file.getvalue())
     if "AVIF" in Pillow.SAVE:
         decode(file_in(_AVIF))
-    if HEIC in installed_extras():
+    if has_heic_decoder():
         try:
             decode(file_in(_HEIC))
         except BadInput as error:

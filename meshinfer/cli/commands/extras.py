@@ -10,12 +10,11 @@ from meshinfer.base.errors import BadInput
 from meshinfer.cli.engine.extras import EXTRA_NAMES, add_extra
 from meshinfer.cli.options import ApiKeyOption, App, HomeOption, JsonOption, home_or_default
 from meshinfer.cli.output.terminal import Table, out, print_json
-from meshinfer.models.formats.extras import HEIC, LLAMA, VLM, installed_extras
+from meshinfer.models.formats.extras import LLAMA, VLM, installed_extras
 
 _USES = {
     VLM: "for images, and for Qwen3.8-Flash-Next, Qwen 4, GLM-5.3-Flash, DeepSeek-V4 and Inkling 2",
     LLAMA: "a second engine, for any GGUF file and any GPU",
-    HEIC: "for HEIC photos; it comes with meshinfer",
 }
 
 app = App(help="List and install optional libraries for further models.", no_args_is_help=True)

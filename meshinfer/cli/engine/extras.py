@@ -17,9 +17,6 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.output.terminal import err, printable
 from meshinfer.models.formats.extras import (
-    HEIC,
-    HEIC_MIN_VERSION,
-    HEIC_PACKAGE,
     LLAMA,
     VLM,
     VLM_PACKAGE,
@@ -33,7 +30,7 @@ from meshinfer.system.terminal import is_terminal
 from meshinfer.transport.home_lock import api_of
 
 INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
-EXTRA_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp", HEIC: f"{HEIC_PACKAGE} (GPL)"}
+EXTRA_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp"}
 
 _Result = TypeVar("_Result")
 _AGENT_LOOKS_SECONDS = 20.0
@@ -89,8 +86,6 @@ def install_extra(extra: str) -> None:
         from meshinfer.cli.engine.install import install_llama  # noqa: PLC0415 - slow for `--help`
 
         install_llama(index=os.environ.get(INDEX_VARIABLE, ""))
-    elif extra == HEIC:
-        install_packages(f"{HEIC_PACKAGE}>={HEIC_MIN_VERSION}")
     else:
         # Install mlx-vlm without its own requirements, which are for video, audio, training and its server, and could
         # replace libraries of a running agent. Install it last, because an agent announces the extra as soon as the

@@ -1,23 +1,16 @@
 """Which models need an optional extra of meshinfer, and whether this node has it.
 
 `vlm` is mlx-vlm, for model types that mlx-lm lacks (`engine.mlx.vlm`). `llama` is llama.cpp, the second engine (`engine.llama`).
-`heic` is pillow-heif (`api.images.decoding`). It is also a required dependency, so that extra only repairs an
-installation.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from importlib import metadata
 from typing import Any
 
 from meshinfer.base.errors import BadInput, MissingExtra
 from meshinfer.planning.vlm_types import is_general
-
-HEIC = "heic"
-HEIC_PACKAGE, HEIC_MIN_VERSION = "pillow-heif", "1.9"
-"""The lower bound in pyproject.toml. Older versions bundle an older libheif, so they are treated as not installed."""
 
 LLAMA = "llama"
 LLAMA_PACKAGE, LLAMA_VERSION = "llama-cpp-python", "0.3.38"
@@ -73,14 +66,7 @@ def needed_extra(config: Mapping[str, Any]) -> str:
 def installed_extras() -> tuple[str, ...]:
     """The optional packages (extras) that are installed. Not cached, so a new installation is seen at once."""
     pinned = {LLAMA: (LLAMA_PACKAGE, LLAMA_VERSION), VLM: (VLM_PACKAGE, VLM_VERSION)}
-    extras = tuple(extra for extra, (package, version) in pinned.items() if _version(package) == version)
-    return (*extras, HEIC) if is_at_least(_version(HEIC_PACKAGE), HEIC_MIN_VERSION) else extras
-
-
-def is_at_least(version: str, minimum: str) -> bool:
-    """Compare two versions by their numbers. An empty `version` is older than any other."""
-    found, needed = ([int(number) for number in re.findall(r"\d+", each)] for each in (version, minimum))
-    return found >= needed
+    return tuple(extra for extra, (package, version) in pinned.items() if _version(package) == version)
 
 
 def _version(package: str) -> str:

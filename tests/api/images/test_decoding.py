@@ -10,7 +10,6 @@ import struct
 import sys
 import zlib
 from collections.abc import Iterator
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 from urllib.parse import quote, quote_from_bytes
@@ -22,7 +21,6 @@ from PIL import ExifTags, Image, ImageCms, ImageOps
 from meshinfer.api.images.decoding import decode
 from meshinfer.base.errors import BadInput
 from meshinfer.documents.formats import file_in
-from meshinfer.models.formats import extras
 from meshinfer.wire.images import MAX_IMAGE_PIXELS
 from tests.api.images.pictures import BLUE, HEIC_PORTRAIT, RED, WHITE, flag, saved
 
@@ -91,12 +89,12 @@ def other_plugin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @pytest.mark.parametrize("version", ["", "1.5.0", "1.9.0"], ids=["missing", "outdated", "broken"])
 def test_without_a_decoder_only_heic_is_refused_until_one_is_installed(monkeypatch: pytest.MonkeyPatch, version: str):
     with monkeypatch.context() as missing:
-        missing.setattr(extras, "metadata", SimpleNamespace(version=lambda _: version))
+        missing.setattr("importlib.metadata.version", lambda _: version)
         if version == "1.9.0":
             missing.setitem(sys.modules, "pillow_heif", None)
         for brand in (b"avif", b"mif1"):
             assert decode(_with_brand(saved(flag(), "AVIF"), brand)).width == flag().width
-        with pytest.raises(BadInput, match=r"no decoder.*`meshinfer extras install heic`"):
+        with pytest.raises(BadInput, match=r"no decoder.*Install pillow-heif 1\.9 or later"):
             decode(HEIC_PORTRAIT.read_bytes())
     assert decode(HEIC_PORTRAIT.read_bytes()).width == flag().height
 

@@ -148,5 +148,5 @@ def test_an_environment_without_pip_and_uv_gets_pip(tmp_path: Path, monkeypatch:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(installer, "find_spec", lambda _: None)
     monkeypatch.setattr(installer, "run_tool", run_tool)
-    installing.install_extra("heic")
+    installer.install_packages("example")
     assert modules == ["ensurepip", "pip"]

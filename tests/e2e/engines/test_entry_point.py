@@ -64,7 +64,7 @@ def mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalMesh]
             hide_extras(tmp_path / "hidden", patch)
             beta = started.start("beta", "--peer", started.agents["alpha"].started["addresses"][0])
         started.wait_settled()
-        assert get(beta.url, "/topology")["nodes"][beta.node_id]["extras"] == ["heic"]
+        assert get(beta.url, "/topology")["nodes"][beta.node_id]["extras"] == []
         yield started
 
 
