@@ -350,8 +350,7 @@ class AgentParts:
         await announce_models(self.network.own_card, self.store, self.parts)
 
     async def _clear_cache(self, model_id: ModelId) -> None:
-        if self.serving.cache:
-            await self.serving.cache.clear(model_id, None)
+        await self.serving.cache.clear(model_id, None)
 
 
 def _describe_on_hub(model_id: ModelId, watch: ProgressObserver, known: HubModel | None) -> HubModel:

@@ -48,10 +48,9 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB, format_bytes, format_seconds
 from meshinfer.cli.agent_client import delete, events_in, get, open_stream, post
-from meshinfer.cli.commands.chat import Dials, Page, ask_model
 from meshinfer.cli.commands.plan import previews
 from meshinfer.cli.commands.status import layers_of, links_table
-from meshinfer.cli.conversation.streaming import Answer
+from meshinfer.cli.conversation.streaming import Answer, Dials, Page, ask_model
 from meshinfer.config import Settings
 from meshinfer.engine.mlx.cpu.build import built_library
 from meshinfer.models.engine_jobs import engine_command

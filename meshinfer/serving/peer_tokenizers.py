@@ -15,7 +15,7 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import MeshinferError, MissingExtra, NoRoom, PeerLost, ProtocolError, Refused, UnknownModel
+from meshinfer.base.errors import MeshinferError, MissingExtra, NoRoom, PeerLost, ProtocolError, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.models.formats.extras import LLAMA, install_command
@@ -123,15 +123,14 @@ class MeshTextLibrary(TextLibrary):
 
     def _failure(self, model_id: ModelId, failures: dict[NodeId, MeshinferError]) -> MeshinferError:
         for peer in self._peers(model_id):
-            if not isinstance(error := failures.get(peer), Refused | MissingExtra):
+            if not isinstance(error := failures.get(peer), MissingExtra):
                 cause = f": {error.what}" if error else ""
                 return PeerLost(f"{self._node.called(peer)} has not tokenized the prompt{cause}", do="try again")
         if absent := [each for each in self._absences().absent.values() if LLAMA in each.card.extras]:
             return NodeAway(model_id, absent, trio.current_time())
-        outdated = [self._node.called(peer) for peer, error in failures.items() if isinstance(error, Refused)]
         return MissingExtra(
             f"the tokenizer of {model_id} needs llama.cpp, and no node provides it",
-            do=f"run `{install_command(LLAMA)}`" + (f", or update meshinfer on {outdated[0]}" if outdated else ""),
+            do=f"run `{install_command(LLAMA)}`",
         )
 
     async def _ask(self, peer: NodeId, model_id: ModelId, version: str, request: bytes) -> bytes:

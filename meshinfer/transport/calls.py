@@ -337,7 +337,7 @@ class CallServer:
         handler = self._handlers.get(method)
         if handler is None:
             known = ", ".join(self._handlers)
-            raise Refused(f"method {method!r} is not known here", expected=f"one of {known}", do="update this node")
+            raise Refused(f"method {method!r} is not known here", expected=f"one of {known}")
         self.served += 1
         answer = await handler(peer, payload)
         if len(answer) > MAX_MESSAGE_BYTES:

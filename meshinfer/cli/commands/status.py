@@ -359,7 +359,7 @@ def _details(instance: InstanceAnswer, channel: str) -> str:
     named = f"instance {instance['instance_id']} epoch {instance['epoch']}"
     if is_embedder(instance):
         return f"embedder, inputs of up to {placement['context_tokens']:,} tokens, {named}"
-    encoding = placement.get("activations", "exact")  # agents of the first release omit this field
+    encoding = placement.get("activations", "exact")
     kv_format = f" in {kv_cache}" if (kv_cache := placement.get("kv_cache")) else ""
     parts = (
         f"{placement['strategy']}{channel}",

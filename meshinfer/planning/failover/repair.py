@@ -44,9 +44,9 @@ from meshinfer.planning.failover.replicas import announced_backups
 from meshinfer.planning.files.stored_layers import stores_seat
 from meshinfer.planning.model_card import ModelCard, draft_of, with_vision, without_mtp
 from meshinfer.planning.plan import Plan
-from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.search.cut_points import boundaries
+from meshinfer.planning.search.placement_check import validate_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import BackupReport
 from meshinfer.topology.graph import Topology

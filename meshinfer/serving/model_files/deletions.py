@@ -66,7 +66,6 @@ class ModelDeletions:
     def __init__(
         self, serving: Serving, store: ModelStore, transfers: Transfers, announce: Callable[[], Awaitable[None]]
     ) -> None:
-        assert serving.registry is not None
         self._node, self._registry, self._planner = serving.this_node, serving.registry, serving.planner_client
         self._store, self._transfers, self._announce = store, transfers, announce
         self._drop_draft, self._idle_prefills = serving.planner.drop_draft_and_slots, serving.sessions.idle_prefills

@@ -110,7 +110,6 @@ class FollowedModels:
         transfers: Transfers,
         announce: Callable[[], Awaitable[None]],
     ) -> None:
-        assert serving.registry is not None
         self._serving, self._node, self._registry = serving, serving.this_node, serving.registry
         self._store, self._deletions, self._transfers, self._announce = store, deletions, transfers, announce
         self._updating: set[ModelId] = set()
@@ -279,7 +278,7 @@ class FollowedModels:
             await trio.to_thread.run_sync(delete_here, self._store, self._node.settings.home, model_id)
             return
         reports = await self._deletions.delete(model_id)
-        if self._serving.cache and not any(report.keeps_model for _, report in reports):
+        if not any(report.keeps_model for _, report in reports):
             await self._serving.cache.clear(model_id, None)
 
     async def _free(self, model_id: ModelId) -> None:

@@ -56,7 +56,6 @@ class Namesakes:
         announce: Callable[[], Awaitable[None]],
         exclusively: Callable[[], AbstractAsyncContextManager[None]],
     ) -> None:
-        assert serving.registry is not None
         self._node, self._registry = serving.this_node, serving.registry
         self._store, self._deletions, self._announce = store, deletions, announce
         self._exclusively = exclusively

@@ -22,10 +22,10 @@ from meshinfer.planning.failover.repair import broken_hops, repairs, uses_any, w
 from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview, Refusal
-from meshinfer.planning.planner import validate_placement
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
 from meshinfer.planning.reports.unused_nodes import plan_within_disks
+from meshinfer.planning.search.placement_check import validate_placement
 from meshinfer.planning.search.settling import Settling, settled
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.dormancy import wake_mesh

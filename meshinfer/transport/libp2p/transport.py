@@ -487,7 +487,7 @@ class Libp2pTransport:
                     opening.line.retire()
                 await opening.line.run()
         except ProtocolNotSupportedError:
-            opening.error = Refused(f"{peer} does not know {CALLS}", do="update the older of the two nodes")
+            opening.error = Refused(f"{peer} does not know {CALLS}")
         except Exception as error:  # noqa: BLE001 - any error ends this stream, and the next call opens a new one
             log.debug("no calls to %s: %r", peer, error)
             opening.error = PeerLost(f"the connection to {peer} is gone", do="use another node")
