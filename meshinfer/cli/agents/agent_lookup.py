@@ -59,12 +59,12 @@ def update_selected(api: str | None, home: Path | None) -> None:
         update_agent(place)
 
 
-def require_sparing_agent(url: str, api_key: str) -> None:
-    """Raise Refused for an agent of the last release, which deletes batches with a cache or a key, and asks nobody."""
+def require_updated_agent(url: str, api_key: str, harm: str) -> None:
+    """Raise Refused if the agent has not restarted since an update from 0.9.0 or earlier, and so would do `harm`."""
     try:
         get(url, api_key, "/stored")
     except NotFound:
-        what = "the agent still runs an earlier release, which would also delete files and batches"
+        what = f"the agent still runs an earlier release, which would {harm}"
         raise Refused(what, do="run `meshinfer restart` first") from None
 
 

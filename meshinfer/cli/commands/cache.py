@@ -20,7 +20,7 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput, UnknownModel
 from meshinfer.base.units import format_bytes, format_layers, format_wait
 from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
-from meshinfer.cli.agents.agent_lookup import agent_url, home_names, mesh_names, require_sparing_agent
+from meshinfer.cli.agents.agent_lookup import agent_url, home_names, mesh_names, require_updated_agent
 from meshinfer.cli.agents.home_cache import cache_in_home, clear_in_home, is_between_meshes, own_node_name
 from meshinfer.cli.configuration.settings_file import VARIABLES, store
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption, home_or_default, model_name
@@ -110,7 +110,7 @@ def clear(
     target = _target(api, api_key, home)
     model_id = model and _cached_model(target, model)
     if target.url:
-        require_sparing_agent(target.url, api_key)
+        require_updated_agent(target.url, api_key, "also delete files and batches")
         answer = delete(target.url, api_key, f"/cache?{urlencode(given(model=model_id, node=node))}")
     elif node not in {None, own_node_name(home)}:
         raise BadInput(f"without an agent, only the node {own_node_name(home)} can be named", do="run `meshinfer up`")
@@ -165,7 +165,7 @@ def _switch(target: _Target, *, on: bool, of_mesh: bool, as_json: bool) -> None:
 
     if target.url:
         if not on:
-            require_sparing_agent(target.url, target.api_key)
+            require_updated_agent(target.url, target.api_key, "also delete files and batches")
         answer = put(target.url, target.api_key, "/cache", {"enabled": on, "scope": "mesh" if of_mesh else "node"})
     elif of_mesh and is_between_meshes(home):
         raise BadInput("this laptop has not run in its new mesh yet", do="run `meshinfer up` first")

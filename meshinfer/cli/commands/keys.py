@@ -11,7 +11,7 @@ import typer
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.agent_client import delete, get, post
-from meshinfer.cli.agents.agent_lookup import agent_url, require_sparing_agent
+from meshinfer.cli.agents.agent_lookup import agent_url, require_updated_agent
 from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption
 from meshinfer.cli.output.access_texts import NAME_RISK, TUNNEL_RISK
@@ -99,7 +99,7 @@ def remove(
         raise BadInput(f"there is no key named {name!r}", do="`meshinfer keys list` shows the names")
     url, path = agent_url(api, home), f"/keys/{quote(name, safe='')}"
     if not yes:
-        require_sparing_agent(url, api_key)
+        require_updated_agent(url, api_key, "also delete files and batches")
     try:
         answer = delete(url, api_key, f"{path}?delete_data={str(yes).lower()}")
     except Refused as error:

@@ -21,7 +21,14 @@ from meshinfer.api.parameters.sampling_options import SYNONYMS, SamplingOptions
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, UnknownModel
 from meshinfer.base.units import parse_tokens
 from meshinfer.cli.agent_client import given, post, post_and_wait
-from meshinfer.cli.agents.agent_lookup import embedders, in_other_programs, mesh_names, model_defaults, usable_context
+from meshinfer.cli.agents.agent_lookup import (
+    embedders,
+    in_other_programs,
+    mesh_names,
+    model_defaults,
+    require_updated_agent,
+    usable_context,
+)
 from meshinfer.cli.agents.model_choice import meant_among
 from meshinfer.cli.conversation.attachments import AttachedFile, read_files, whole_path
 from meshinfer.cli.conversation.dragged_files import dragged_paths
@@ -376,6 +383,7 @@ class Conversation:
 
     def _save_model(self, name: str) -> None:
         dials = self.dials
+        require_updated_agent(dials.url, dials.api_key, "show the conversation to everyone")
         names = mesh_names(dials.url, dials.api_key)
         if (taken := names.exact(name)) and not taken.own and any(each["role"] != "system" for each in self.messages):
             raise BadInput(f"every chat with {name} would begin with these messages", do="/clear, or use another name")
