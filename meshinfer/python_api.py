@@ -12,6 +12,7 @@ import logging
 import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import repeat
 from pathlib import Path
@@ -29,9 +30,10 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.conversation.autostart import provide_model
 from meshinfer.cli.conversation.streaming import Answer, Dials
 from meshinfer.cli.options import api_url
+from meshinfer.config import default_home
 from meshinfer.models.catalogue import open_alias
 from meshinfer.system.file_names import checked_path, typed_path
-from meshinfer.transport.home_lock import agent_runs, pid_of
+from meshinfer.transport.home_lock import agent_runs, api_of, pid_of
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 
@@ -91,6 +93,8 @@ class Node:
         self.url = take_login(api_url(url))
         self.api_key = bare_key(api_key or "") or login_key(self.url)
         self._home: Path | None = None
+        with suppress(BadInput):
+            api_of(default_home())  # if that is this node, requests carry the home's secret
 
     def __enter__(self) -> Self:
         return self

@@ -22,7 +22,8 @@ WINE_PARTS = {
     "network": "transport mesh/test_address_book.py mesh/test_discovery_libp2p.py mesh/test_lan_access.py",
     "models": "models releases text/test_library.py text/test_text_process.py",
     "cli": "cli",
-    "api": "api/admin api/images api/security/test_auth.py api/http/test_connections.py api/test_page.py api/test_robustness.py",
+    "api": "api/admin api/images api/security/test_accounts.py api/security/test_auth.py "
+    "api/http/test_connections.py api/test_page.py api/test_robustness.py",
     "engines": "engine/test_windows.py engine/test_conformance.py engine/llama engine/embedding engine/mlx/loading/test_loader.py",
     "runners": "pipeline/caching/test_block_writer.py pipeline/connections/test_channel*.py pipeline/test_*runner*.py",
     "agents": "e2e",

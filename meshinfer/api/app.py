@@ -141,7 +141,7 @@ def make_app(
         *MembersApi(backend).routes(),
         *WifiApi(backend).routes(),
         *MeshNameApi(backend, settings).routes(),
-        *SignInApi(settings, backend.registry, signers).routes(),
+        *SignInApi(backend.registry, signers).routes(),
         *DescribingApi(needs_key=needs_key or settings.api_open).routes(),
         *PageApi(backend).routes(),
     ]
@@ -157,7 +157,7 @@ def make_app(
     inner = Starlette(routes=routes, exception_handlers=handlers)
     backend.batches.use(BatchWorker(backend, backend.batches, inner, recent))
     guarded = Paths(_Counted(inner, routes, metrics))
-    return Guard(guarded, settings, partial(secrets.token_hex, 16), backend.registry, signers, tokens)
+    return Guard(guarded, settings, partial(secrets.token_hex, 16), backend.registry, signers, tokens, backend.node_id)
 
 
 def _waking(app: ASGIApp, wake: Callable[[bool], Awaitable[None]]) -> ASGIApp:

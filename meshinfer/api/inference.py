@@ -156,7 +156,7 @@ class InferenceApi:
                 generation_input, dialect = await account.in_thread(adapt, body, facts)
             if key_id:
                 if generation_input.unload:
-                    raise needs_owner("unload a model")
+                    raise needs_owner("unload a model", key_id)
                 # A client key's keep-alive is ignored rather than rejected, because apps send it with every request.
                 generation_input = replace(generation_input, keep_alive_seconds=None)
             if model:

@@ -32,6 +32,7 @@ from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
 from meshinfer.base.pasted import key_bytes
 from meshinfer.system.network.sockets import REFUSALS_ARE_SLOW, is_loopback_down, with_known_localhost
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
+from meshinfer.transport.home_secret import secret_for
 
 if TYPE_CHECKING:
     import httpx
@@ -121,11 +122,14 @@ def _read_in_slices(event: str, facts: dict[str, Any]) -> None:
 
 
 def client_options(url: str, api_key: str) -> dict[str, Any]:
-    """Arguments of an httpx client, synchronous or not, for the agent at `url`."""
+    """Arguments of an httpx client, synchronous or not, for the agent at `url`.
+
+    Without a key, a home's own agent gets the home's secret, because it may be unable to determine this process's account.
+    """
     import httpx
 
     login = _logins.get(url)
-    key = key_bytes(api_key)
+    key = key_bytes(api_key or ("" if login else secret_for(url)))
     header = {"x-api-key": key} if login else {"Authorization": b"Bearer " + key}
     return {
         "auth": login,

@@ -29,6 +29,7 @@ from meshinfer.cli.commands import (
     models,
     opening,
     own_models,
+    page,
     plan,
     search,
     service,
@@ -67,6 +68,7 @@ COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("pair", "login", "signin"), "join CODE"),
     **dict.fromkeys(("code", "token"), "invite"),
     "key": "keys",
+    **dict.fromkeys(("web", "ui", "dashboard"), "page"),
     **dict.fromkeys(("batches", "jobs"), "batch list"),
     **dict.fromkeys(("expose", "publish", "listen"), "open"),
     **dict.fromkeys(("benchmark", "measure"), "bench MODEL"),
@@ -233,6 +235,7 @@ app.command(rich_help_panel="This node")(leave.leave)
 app.command(rich_help_panel="This node")(leave.restart)
 app.command(rich_help_panel="This node")(members.pause)
 app.command(rich_help_panel="This node")(members.resume)
+app.command(rich_help_panel="This node")(page.page)
 app.command("open", rich_help_panel="This node")(opening.open_api)
 app.command("close", rich_help_panel="This node")(opening.close_api)
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This node")

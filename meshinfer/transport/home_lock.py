@@ -38,6 +38,9 @@ LAST_PORT = "agent.port"
 _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
 _BUILD, _LOOPBACK_API = "agent.build", "agent.loopback"
 
+_homes: dict[str, Path] = {}
+"""The home in which `api_of` has last found each URL."""
+
 
 @contextmanager
 def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
@@ -132,7 +135,16 @@ def api_of(home: Path) -> str | None:
     with suppress(OSError, ValueError):
         if (loopback_url := _read_status(home / _LOOPBACK_API)) and not is_own_address(urlsplit(url).hostname or ""):
             url = loopback_url
-    return url if url and agent_runs(home) else None
+    if not (url and agent_runs(home)):
+        return None
+    _homes[url] = home
+    return url
+
+
+def home_at(url: str) -> Path | None:
+    """The home whose agent listens at `url` now, among those for which this process has called `api_of`."""
+    url = url.replace("//localhost:", "//127.0.0.1:").rstrip("/")
+    return home if (home := _homes.get(url)) and api_of(home) == url else None
 
 
 def listens_beyond_loopback(home: Path) -> bool:

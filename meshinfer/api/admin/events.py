@@ -80,7 +80,7 @@ class EventsApi(Endpoints):
     async def _events(self, request: Request) -> ASGIApp:
         """The state of the mesh, then each change with its reason."""
         key_id = client_key_id(request)
-        events = () if request.method == "HEAD" else self._stream(key_id)
+        events = () if request.method == "HEAD" else self._stream(key_id, request.state.has_cookie)
 
         async def respond(scope: Scope, receive: Receive, send: Send) -> None:
             if key_id and self._streams[key_id] >= _MOST_STREAMS_OF_KEY:
@@ -93,8 +93,8 @@ class EventsApi(Endpoints):
 
         return respond
 
-    async def _stream(self, key_id: str) -> AsyncGenerator[bytes]:
-        has_key = key_id not in {"", ANONYMOUS}
+    async def _stream(self, key_id: str, has_cookie: bool) -> AsyncGenerator[bytes]:
+        has_key = bool(key_id) and not key_id.startswith(ANONYMOUS)
         clock_offset = time.time() - trio.current_time()
         own, news = self._backend.node_id, News()
         news.own = own
@@ -108,6 +108,7 @@ class EventsApi(Endpoints):
                 "time": time.time(),
                 "key_needed": self._key_needed or has_key,
                 "is_client": bool(key_id),
+                "is_signed_in": has_cookie,
                 "changed": state,
                 "gone": {},
                 "news": [],

@@ -73,7 +73,7 @@ class EmbeddingsApi:
             parsed, write = await account.in_thread(adapt, given, limiter=self._shared.threads)
             if key_id := client_key_id(request):
                 if parsed.keep_alive_seconds == 0 and not parsed.inputs:
-                    raise needs_owner("unload a model")
+                    raise needs_owner("unload a model", key_id)
                 parsed = replace(parsed, keep_alive_seconds=None)
             priority = getattr(request.state, "priority", None) or priority_of(given, is_guest=bool(key_id))
             parsed = replace(parsed, priority=priority)

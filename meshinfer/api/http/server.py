@@ -48,6 +48,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshinfer.api.http.body import DRAIN_SECONDS
 from meshinfer.system.network.async_sockets import with_ipv6_localhost
+from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount, peer_account
 from meshinfer.system.network.sockets import reset_on_close, set_send_timeout, unmapped
 
 AT_ONCE = 4
@@ -109,6 +110,8 @@ _MOST_OF_ADDRESS, _MOST_REMOTE = 1024, 4096
 
 The rest of the agent's 10,240 file descriptors stays free for this machine's programs and for the mesh.
 """
+_ACCOUNT_THREADS = 2
+"""Threads that look up the accounts of local connections. More would only contend for the kernel's table."""
 _CLOSING_SECONDS = 5.0
 """How long a disconnect is withheld from the app so that the response's final write can finish.
 
@@ -383,7 +386,8 @@ async def serve_connections(
 ) -> None:
     """Serve until the task is cancelled or `stop` is set. Then responses have `config.graceful_timeout` left.
 
-    `tls` gives the context for a client that begins with a TLS handshake. `further` listeners are served too.
+    `tls` gives the context for a client that begins with a TLS handshake. `further` listeners are served too. Each
+    request's state has its connection's `peer_account`.
     """
     context, turns = WorkerContext(None), Turns()
 
@@ -393,21 +397,21 @@ async def serve_connections(
 
     wrapped = ASGIWrapper(respond)  # pyright: ignore[reportArgumentType] - hypercorn has its own types for ASGI
 
-    remote = Counter[str]()
+    remote, lookups = Counter[str](), trio.CapacityLimiter(_ACCOUNT_THREADS)
 
     async def admit(stream: trio.SocketStream) -> None:
         if not (address := _remote_address(stream)):
-            await serve_one(stream)
+            await serve_one(stream, await _account_of(stream, lookups))
         elif remote[address] < _MOST_OF_ADDRESS and remote.total() < _MOST_REMOTE:
             remote[address] += 1
             try:
-                await serve_one(stream)
+                await serve_one(stream, UNKNOWN_ACCOUNT)
             finally:
                 remote[address] -= 1
                 if not remote[address]:
                     del remote[address]
 
-    async def serve_one(stream: trio.SocketStream) -> None:
+    async def serve_one(stream: trio.SocketStream, account: PeerAccount) -> None:
         _set_tcp_timeout(stream, patience_seconds)
         patient = PatientStream(stream, patience_seconds)
         async with trio.open_nursery() as nursery:
@@ -416,7 +420,8 @@ async def serve_connections(
                 await turns.wait()
                 if tls:
                     await patient.start_tls(tls)
-                connection = _Connection(wrapped, config, context, ConnectionState({}), patient)  # pyright: ignore[reportArgumentType] - it only uses what this stream has
+                state = ConnectionState({"peer_account": account})
+                connection = _Connection(wrapped, config, context, state, patient)  # pyright: ignore[reportArgumentType] - it only uses what this stream has
                 connection.turns = turns
                 try:
                     await connection
@@ -444,6 +449,13 @@ def _remote_address(stream: trio.SocketStream) -> str:
         address = unmapped(stream.socket.getpeername()[0])
         return "" if ipaddress.ip_address(address).is_loopback else address
     return ""
+
+
+async def _account_of(stream: trio.SocketStream, lookups: trio.CapacityLimiter) -> PeerAccount:
+    with suppress(OSError, RuntimeError):  # the client has disconnected, or no thread can start
+        ends = stream.socket.getpeername()[:2], stream.socket.getsockname()[:2]
+        return await trio.to_thread.run_sync(peer_account, *ends, limiter=lookups)
+    return UNKNOWN_ACCOUNT
 
 
 async def _hurry_when_cancelled(stream: PatientStream) -> None:

@@ -9,10 +9,10 @@ from dataclasses import replace
 import trio
 
 from meshinfer.api.backend import Backend, nameable_models
+from meshinfer.api.errors import Forbidden
 from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames, plain_name
 from meshinfer.api.parameters.request_fields import model_id_of
 from meshinfer.api.security.access import IS_OWNER_CALLING
-from meshinfer.api.security.client_keys import needs_owner
 from meshinfer.base.errors import Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
@@ -180,7 +180,7 @@ async def import_if_needed(backend: Backend, resolved: MeantModel, *, may_store:
     """
     if found := (await up_to_date(backend, resolved)).found:
         if not may_store:
-            raise needs_owner(f"add {found.model_id} to the mesh")
+            raise Forbidden(f"only the owner may add {found.model_id} to the mesh", do="ask the owner to run it once")
         keep_name = name_keeper(backend, found.name)
         await backend.take(found.model_id)
         await keep_name(found.model_id)

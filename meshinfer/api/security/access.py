@@ -146,9 +146,8 @@ def restricted(app: ASGIApp, required: ApiRole) -> ASGIApp:
     async def checked(scope: Scope, receive: Receive, send: Send) -> None:
         role = scope["state"]["role"]
         if role < required:
-            raise (
-                needs_owner(f"use {scope['method']} {scope['path'][:128]}") if role is ApiRole.GUEST else missing_key()
-            )
+            action = f"use {scope['method']} {scope['path'][:128]}"
+            raise needs_owner(action, scope["state"]["client_key_id"]) if role is ApiRole.GUEST else missing_key()
         token = IS_OWNER_CALLING.set(role is ApiRole.OWNER and not scope["state"].get("is_of_other_laptop"))
         try:
             await app(scope, receive, send)

@@ -8,10 +8,14 @@ The first row that applies gives the role of a request. `access` has the routes 
 | has a client's key (`client_keys`) or its `failover` token, likewise      | guest                   |
 | has a removed or mistyped client's key, or the node requires a key        | stranger                |
 | comes from another address than loopback, and `api_open` is set           | stranger                |
-| was not forwarded by a proxy                                              | owner                   |
+| was not forwarded, and `api_without_key` is set                           | owner                   |
+| was not forwarded, and comes from the agent's account, not a container    | owner                   |
+| was not forwarded                                                         | guest, by its account   |
 | was forwarded, and `api_without_key` is set                               | guest, as `ANONYMOUS`   |
 | was forwarded for an allowed host, and the mesh has no clients' keys      | guest, as `ANONYMOUS`   |
 | was forwarded                                                             | stranger                |
+
+The owner's key is `api_key`, or else the home's secret, which commands send in case their account cannot be determined.
 
 A request counts as forwarded if it has a proxy's headers. On loopback and with `api_open`, it also does so if its `Host`
 is not local. So an open API treats its own machine as an API on loopback does, and requires a key from everyone else.
@@ -38,7 +42,7 @@ import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import Response
@@ -49,7 +53,7 @@ from meshinfer.api.http.protocols import KEY_HEADERS
 from meshinfer.api.http.routing import corrected, error_response
 from meshinfer.api.page import PREFIX
 from meshinfer.api.security.access import ACCESS, ApiRole, missing_key
-from meshinfer.api.security.client_keys import ANONYMOUS, KEY_PREFIX, ClientKey, hash_by_id, hash_of
+from meshinfer.api.security.client_keys import ANONYMOUS, KEY_PREFIX, ClientKey, account_id, hash_by_id, hash_of
 from meshinfer.api.security.cors import (
     AllowedOrigins,
     forwarded,
@@ -66,6 +70,7 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
 from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.system.network.sockets import unmapped
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.wire.model_records import CLIENT_KEY
@@ -86,14 +91,14 @@ The latter is a key that was copied without its start. No common hash or token h
 """
 _KEY_DIGITS = re.compile(r"[0-9a-f]{48}")
 # Matches the host names by which Docker, Podman, Lima, OrbStack and QEMU guests reach this machine.
-_LOCAL_ALIAS = re.compile(r"(host|gateway)\.([\w-]+\.)?internal|.+\.localhost|10\.0\.2\.2")
+_CONTAINERS_HOST = re.compile(r"(host|gateway)\.([\w-]+\.)?internal|docker\.for\.\w+\.localhost|10\.0\.2\.2")
 
 
 @dataclass(frozen=True, slots=True)
 class _Caller:
     role: ApiRole
     key_id: str
-    """The id of the caller's client key, or `ANONYMOUS`. Empty only for the owner."""
+    """The id of the caller's client key or account, or `ANONYMOUS`. Empty only for the owner."""
 
 
 _OWNER = _Caller(ApiRole.OWNER, "")
@@ -136,6 +141,7 @@ class Guard:
         registry: ModelRegistry | None = None,
         signers: CookieSigners | None = None,
         tokens: FailoverTokens | None = None,
+        node_id: str = "",
     ) -> None:
         """Wrap `app` with the access checks. `registry` holds the client keys.
 
@@ -144,18 +150,18 @@ class Guard:
         """
         require_key(settings)
         self._registry = registry or ModelRegistry()
-        self._app = app
+        self._app, self._node_id = app, node_id
         self._is_open = settings.api_open
         self._checks_host = settings.api_open or is_loopback(settings.api_host)
-        self._key = settings.api_key.encode()
-        self._needs_key = bool(self._key) and not settings.api_without_key
+        self._has_api_key = bool(settings.api_key)
+        self._needs_key = self._has_api_key and not settings.api_without_key
         self._admits_all = settings.api_without_key
         self._origins = AllowedOrigins(settings.allow_origins)
         self._hosts = frozenset(map(parse_host, settings.allow_hosts))
         self._signers = signers or CookieSigners(settings, self._registry)
         self._tokens = tokens or FailoverTokens(self._registry, MeshKey.open_mesh)
         # A page may fail over to any API that other machines can reach.
-        self._has_cors_for_keys = bool(self._key) or settings.api_open or not is_loopback(settings.api_host)
+        self._has_cors_for_keys = self._has_api_key or settings.api_open or not is_loopback(settings.api_host)
         self._new_request_id = new_request_id
         self._logged: set[str] = set()
         """The rejections that were already logged."""
@@ -165,14 +171,19 @@ class Guard:
             return await self._app(scope, receive, send)
         request_id = self._new_request_id()
         request, peer = Headers(scope=scope), (scope.get("client") or ("",))[0]
-        caller = self._by_key(request) or self._by_cookie(request) or self._without_credential(request, peer)
+        state = scope.get("state", {})
+        keyless = self._without_credential(request, peer, state.get("peer_account", UNKNOWN_ACCOUNT))
+        by_cookie = self._by_cookie(request)
+        caller = self._by_key(request) or by_cookie or keyless
         needs_key = self._requires_key(request, peer)
         # Copy the state, because all requests of a connection share the original.
         scope["state"] = {
-            **scope.get("state", {}),
+            **state,
             "request_id": request_id,
             "client_key_id": caller.key_id,
             "role": caller.role,
+            "keyless_role": keyless.role,
+            "has_cookie": by_cookie is not None,
         }
         method = scope.get("method", "")
         # Allow any origin in two cases. A preflight never carries the key, so it cannot be authenticated. A request
@@ -185,7 +196,7 @@ class Guard:
             "x-content-type-options": "nosniff",
             **self._origins.cors_headers(request, any_origin=any_origin),
         }
-        if scope["path"] == "/" and not needs_key and self._by_cookie(request) is _STRANGER:
+        if scope["path"] == "/" and not needs_key and by_cookie is _STRANGER:
             # Clear a revoked guest cookie, which would lock out an owner who has no `api_key` to sign in with.
             extra["set-cookie"] = f"{self._signers.of(request).cookie_name}=; Max-Age=0; Path=/"
 
@@ -253,28 +264,32 @@ class Guard:
     def _by_cookie(self, headers: Headers) -> _Caller | None:
         """Identify the caller by the sign-in cookie. Returns None if there is no cookie.
 
-        Only a cookie that is signed with the API key can be the owner's. Any other must also prove possession of a
-        client key, because its secret may be public.
+        Only a cookie that is signed with the owner's key can be the owner's. Any other must also prove possession of
+        a client key, because its secret may be public.
         """
         cookies = self._signers.of(headers)
         if not cookies.has_cookie(headers):
             return None
-        is_by_api_key = bool(self._key) and not self._signers.is_at_mesh_name(headers)
+        is_by_owners_key = not self._signers.is_at_mesh_name(headers)
         if not (key_id := cookies.client_key_id(headers)):
-            return _OWNER if is_by_api_key and cookies.is_signed_in(headers) else _STRANGER
+            return _OWNER if is_by_owners_key and cookies.is_signed_in(headers) else _STRANGER
         key_hash = hash_by_id(self._registry.records, key_id)
-        is_valid = key_hash and cookies.is_signed_in(headers, at=None if is_by_api_key else key_hash)
+        is_valid = key_hash and cookies.is_signed_in(headers, at=None if is_by_owners_key else key_hash)
         return _Caller(ApiRole.GUEST, key_id) if is_valid else _STRANGER
 
     def _requires_key(self, headers: Headers, peer: str) -> bool:
         """Whether the request is judged as on a node with an API key, which serves its sign-in form at any host."""
         return self._needs_key or (self._is_open and self._without_credential(headers, peer) is _STRANGER)
 
-    def _without_credential(self, headers: Headers, peer: str) -> _Caller:
+    def _without_credential(self, headers: Headers, peer: str, account: PeerAccount = UNKNOWN_ACCOUNT) -> _Caller:
+        """The caller if it had no key. `account` only decides between the owner and a guest."""
         if self._needs_key or (self._is_open and not is_loopback(peer)):
             return _STRANGER
         if not self._is_forwarded(headers):
-            return _OWNER
+            if _CONTAINERS_HOST.fullmatch(host_name(headers.get("host", ""))):
+                account = replace(account, is_container=True)
+            is_owner = self._admits_all or (account.is_own and not account.is_container)
+            return _OWNER if is_owner else _Caller(ApiRole.GUEST, account_id(self._node_id, account))
         is_named = any(host_name(each) in self._hosts for each in (headers.get("host", ""), forwarded(headers, "host")))
         # Any client key, even a revoked one, disables anonymous access through an allowed host. Otherwise the holder of
         # a revoked key could get in by omitting it.
@@ -284,7 +299,7 @@ class Guard:
     def _is_forwarded(self, headers: Headers) -> bool:
         """Whether the request came through a proxy: it has proxy headers, or a public Host where that is checked."""
         name = host_name(headers.get("host", ""))
-        is_local = is_loopback(name) or _LOCAL_ALIAS.fullmatch(name)
+        is_local = is_loopback(name) or name.endswith(".localhost") or _CONTAINERS_HOST.fullmatch(name)
         return has_proxy_headers(headers) or (self._checks_host and not is_local)
 
     def _log_once(self, refusal: str) -> None:
@@ -317,7 +332,7 @@ class Guard:
         return Forbidden(
             f"a web page or app of {origin[:128]!r} sent this request",
             expected="the API key in a header"
-            if self._key or self._is_open
+            if self._has_api_key or self._is_open
             else "only requests from this origin, and from allowed ones",
             do="" if self._needs_key else option_for("--allow-origin", origin),
         )
@@ -328,7 +343,7 @@ class Guard:
         keys = [key.encode("latin-1", "replace") for key in _offered_keys(headers)]
         # A client may send the quotes of its `.env` file, which this node has removed from its own key.
         keys += [bare_key(key.decode(errors="replace")).encode() for key in keys]
-        return any(key and hmac.compare_digest(key, self._key) for key in keys)
+        return any(key and hmac.compare_digest(key, self._signers.owners_key) for key in keys)
 
 
 def _offered_keys(headers: Headers) -> list[str]:

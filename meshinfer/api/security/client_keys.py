@@ -15,13 +15,14 @@ from starlette.requests import Request
 
 from meshinfer.api.errors import Forbidden
 from meshinfer.base.errors import QueueFull
+from meshinfer.system.network.peer_account import PeerAccount
 from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
 
 KEY_PREFIX = "mi-"
 """The prefix of every client key. It distinguishes them from the dummy keys that apps send to a keyless server."""
 ID_DIGITS = 16
 ANONYMOUS = "anonymous"
-"""The key id of all callers that have neither a key nor the owner's rights."""
+"""The key id of all guests that a proxy forwards without a key. That of a local account starts with it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,18 @@ def client_key_id(request: Request) -> str:
     return request.scope.get("state", {}).get("client_key_id", ANONYMOUS)
 
 
-def needs_owner(action: str) -> Forbidden:
+def account_id(node_id: str, account: PeerAccount) -> str:
+    """The key id of a local account that is not the owner. The same uid on another laptop is another person."""
+    return f"{ANONYMOUS}-{hash_of(f'{node_id} {account.name} {account.is_container}')[:ID_DIGITS]}"
+
+
+def needs_owner(action: str, key_id: str) -> Forbidden:
+    if key_id.startswith(ANONYMOUS):
+        return Forbidden(
+            f"only the account that runs meshinfer may {action}, and this request is not known to come from it",
+            do="in that account, use the `meshinfer` command, or `meshinfer page` to sign a browser in; "
+            "a proxy or container needs the key of `meshinfer config set api_key`",
+        )
     return Forbidden(f"a client's key may not {action}", do="ask the owner of the mesh, or use the node's own API key")
 
 

@@ -1,7 +1,7 @@
 """Signing in to the page: a browser sends the API key once and then holds a cookie.
 
     POST /page/sign-in  {"key": "…"}     the API key or a client's key, from the form or from a QR code
-    POST /page/sign-in  {"link": "…"}    the secret of the one-time link that `meshinfer up` prints
+    POST /page/sign-in  {"link": "…"}    the secret of the one-time link that `meshinfer page` prints
     POST /page/sign-out
 
 Cookies and links are signed, so the node stores nothing about browsers. A cookie stays valid when the node restarts,
@@ -11,8 +11,7 @@ and becomes invalid when its secret changes. The first row that applies gives th
 |------------------------------|-----------------------------------------------|--------------------|
 | at the mesh's `.local` name  | the mesh key, so that every member accepts it | clients            |
 | at a node with an API key    | that key                                      | clients, the owner |
-| at a node with `api_open`    | a random one in the node's home               | clients            |
-| at any other node            | none                                          | clients            |
+| at any other node            | the home's secret                             | clients, the owner |
 
 Scripts cannot read the cookie (HttpOnly), and requests that come from other sites do not carry it (SameSite=Strict).
 SameSite treats all ports of a host as one site, so `Guard` also checks `Sec-Fetch-Site`.
@@ -23,21 +22,17 @@ of the host and origin at which the browser signed in, and is valid for no other
     TOKEN~SIGNATURE_OF_HOST~SIGNATURE_OF_ORIGIN
 
 After a sign-in with a client key, the token contains that key's id. Its signature uses a different purpose label from
-the owner's. The cookie also carries a signature of the client key's full hash. In the
-last row, that hash is the only secret. It does not suffice for an open API, because removed members know it.
+the owner's. The cookie also carries a signature of the client key's full hash, because the key of an open mesh is public.
 """
 
 from __future__ import annotations
 
 import hashlib
 import hmac
-import logging
 import re
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
 
 from starlette.datastructures import Headers
 from starlette.requests import Request, cookie_parser
@@ -47,24 +42,20 @@ from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` b
 from meshinfer.api.errors import Forbidden, NotAllowed
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.security.access import ApiRole
 from meshinfer.api.security.client_keys import ClientKey, hash_of
 from meshinfer.api.security.cors import forwarded, host_name, own_origins
-from meshinfer.base.errors import BadInput
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
 from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.transport.home_secret import provide_secret
 from meshinfer.transport.mesh_key import MeshKey
-from meshinfer.transport.secret_files import read_secret, write_secret
 from meshinfer.wire.model_records import CLIENT_KEY
-
-_log = logging.getLogger("meshinfer.http")
 
 SIGN_IN_PATH = "/page/sign-in"
 COOKIE_SECONDS = 30 * 86400
 LINK_SECONDS = 3600
 _MAX_BODY_BYTES = 4096
-_SECRET_FILE = "cookie-secret"  # noqa: S105 - a file name
-_SECRET_BYTES = 32
 
 
 class SignInCookies:
@@ -129,7 +120,7 @@ class SignInCookies:
 
     def _is_valid(self, purpose: str, token: str, since: float = 0.0) -> bool:
         facts, _, signature = token.rpartition(".")
-        # Check the format before parsing the numbers. On a node without an API key, anybody can sign malformed text.
+        # Check the format before parsing the numbers. At the name of an open mesh, anybody can sign malformed text.
         if not re.match(r"([0-9]{1,16}\.){2}", facts):
             return False
         if not hmac.compare_digest(signature.encode(), self._sign(f"{purpose} {facts}").encode()):
@@ -148,7 +139,8 @@ class CookieSigners:
         self, settings: Settings, registry: ModelRegistry, mesh_key: Callable[[], MeshKey] = MeshKey.open_mesh
     ) -> None:
         """`registry` holds the mesh's name, and `mesh_key` returns its current key."""
-        self._own = SignInCookies(settings.api_key or (_stored_secret(settings.home) if settings.api_open else ""))
+        self.owners_key = (settings.api_key or provide_secret(settings.home)).encode()
+        self._own = SignInCookies(self.owners_key.decode())
         self._registry, self._mesh_key = registry, mesh_key
 
     def is_at_mesh_name(self, headers: Headers) -> bool:
@@ -161,19 +153,6 @@ class CookieSigners:
         if self.is_at_mesh_name(headers):
             return SignInCookies(self._mesh_key().mac(b"browser cookies").hex())
         return self._own
-
-
-def _stored_secret(home: Path) -> str:
-    """Load this node's random secret. A missing, damaged or exposed one is replaced, which only signs browsers out."""
-    with suppress(BadInput):
-        if len(stored := read_secret(home / _SECRET_FILE) or b"") == _SECRET_BYTES:
-            return stored.hex()
-    secret = secrets.token_bytes(_SECRET_BYTES)
-    try:
-        write_secret(home / _SECRET_FILE, secret, replace=True)
-    except BadInput as error:
-        _log.warning("browsers must sign in again after a restart: %s", error.what)
-    return secret.hex()
 
 
 def owners_key_at_mesh_name() -> Forbidden:
@@ -191,9 +170,8 @@ class _SignInBody(TypedDict, total=False):
 class SignInApi(Endpoints):
     """The routes with which a browser signs in and out."""
 
-    def __init__(self, settings: Settings, registry: ModelRegistry, signers: CookieSigners) -> None:
+    def __init__(self, registry: ModelRegistry, signers: CookieSigners) -> None:
         self._registry = registry
-        self._key = settings.api_key.encode()
         self._signers = signers
 
     @route("POST", SIGN_IN_PATH, body=_SignInBody, status=204, media_types=())
@@ -202,16 +180,19 @@ class SignInApi(Endpoints):
         body = await read_json_object(request, _MAX_BODY_BYTES)
         key, link = str(body.get("key", "")), str(body.get("link", ""))
         cookies = self._signers.of(request.headers)
-        is_key = any(hmac.compare_digest(each.encode(), self._key) for each in (key, bare_key(key)))
-        is_owner = bool(link or (self._key and is_key))
+        is_key = any(hmac.compare_digest(each.encode(), self._signers.owners_key) for each in (key, bare_key(key)))
+        is_owner = bool(link or is_key)
         if is_owner and self._signers.is_at_mesh_name(request.headers):
             raise owners_key_at_mesh_name()
-        if link and not (self._key and cookies.use_link(link)):
+        if link and not cookies.use_link(link):
             raise NotAllowed(
                 "this link was already used, or has expired",
-                expected="a link that `meshinfer up` printed less than an hour ago",
-                do="type the API key, or start the node again for a new link",
+                expected="a link that was printed less than an hour ago",
+                do="run `meshinfer page` for a new one",
             )
+        if link and request.state.keyless_role is ApiRole.OWNER:
+            # This browser needs no cookie, and would send it to other accounts' servers on this host too.
+            return self._with_cookie(request, "", 0)
         key_id, signed = "", [host_name(request.headers.get("host", "")), _page_origin(request)]
         if not is_owner:
             record = self._registry.find(CLIENT_KEY, hash_of(bare_key(key)))

@@ -60,6 +60,7 @@ export function Connect({ id }) {
   const values = { address, model, key, context, output: outputLimit(context) };
   return html`<div class="page">
     <h1>Connect</h1>
+    ${isClient && !keyNeeded && html`<p class="notice">You are a guest here. To see all panels, run <code>meshinfer page</code> in the account that runs meshinfer, and open its link.</p>`}
     ${!isClient && html`<${AddNode} atOnce=${id === "add"} />`}
     <section>
       <h2>Use it from your program</h2>

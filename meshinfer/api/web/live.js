@@ -25,6 +25,7 @@ let state = {
   nodeId: "",
   version: "",
   keyNeeded: false,
+  isSignedIn: false,
   isClient: false, // True when signed in with a client key, which receives only the state that a chat needs.
   news: [],
   nodes: {},
@@ -245,7 +246,7 @@ function receive(event, first) {
   const next = { updatedAt: Date.now() };
   if (state.connection !== "open") Object.assign(next, { connection: "open" });
   if (event.node_id)
-    Object.assign(next, { nodeId: event.node_id, version: event.version, keyNeeded: event.key_needed, isClient: event.is_client });
+    Object.assign(next, { nodeId: event.node_id, version: event.version, keyNeeded: event.key_needed, isClient: event.is_client, isSignedIn: event.is_signed_in });
   if (event.time) clockOffset = event.time - Date.now() / 1000;
   const gone = event.gone ?? {};
   const changed = event.changed ?? {};

@@ -9,7 +9,7 @@ import { html, render, useEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { reconnect, start, useLive } from "./live.js";
 import { resumeResponses } from "./running.js";
-import { finishSignOut, SignIn, signInByLink, signOut } from "./sign_in.js";
+import { finishSignOut, LinkProblem, SignIn, signInByLink, signOut } from "./sign_in.js";
 
 const PANELS = {
   chat: { label: "Chat", panel: Chat, forClients: true },
@@ -32,7 +32,7 @@ function later(loading, name) {
 
 function App() {
   const [wanted, id] = useRoute();
-  const { connection, keyNeeded, isClient } = useLive();
+  const { connection, keyNeeded, isClient, isSignedIn } = useLive();
   const panels = Object.entries(PANELS).filter(([, one]) => one.forClients || !isClient);
   const name = panels.some(([key]) => key === wanted) ? wanted : "chat";
   const { label, panel: Panel } = PANELS[name];
@@ -56,9 +56,10 @@ function App() {
       </nav>
       <${Status} />
       <${Theme} />
-      ${keyNeeded && html`<button type="button" class="quiet" title="Sign out" aria-label="Sign out" onClick=${signOut}><${Icon} name="out" /></button>`}
+      ${isClient && !keyNeeded && html`<a class="tag" href="#/connect">Guest</a>`}
+      ${(keyNeeded || isSignedIn) && html`<button type="button" class="quiet" title="Sign out" aria-label="Sign out" onClick=${signOut}><${Icon} name="out" /></button>`}
     </header>
-    <main id="main" tabindex="-1" class=${`panel-${name}`}><${Connection} /><${Panel} id=${id} /></main>
+    <main id="main" tabindex="-1" class=${`panel-${name}`}><${Connection} /><${LinkProblem} /><${Panel} id=${id} /></main>
   </div>`;
 }
 
@@ -74,7 +75,10 @@ function useRoute() {
   };
   const [route, setRoute] = useState(read);
   useEffect(() => {
-    const follow = () => setRoute(read());
+    const follow = async ({ oldURL }) => {
+      if (await signInByLink(oldURL)) reconnect();
+      setRoute(read());
+    };
     addEventListener("hashchange", follow);
     return () => removeEventListener("hashchange", follow);
   }, []);

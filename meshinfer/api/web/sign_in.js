@@ -1,9 +1,9 @@
-// Signing in, on nodes that have an API key. The key is sent once; after that the browser holds a cookie.
+// Signing in, with a key or a link. That is sent once; after that the browser holds a cookie.
 
-import { call } from "./api.js";
+import { call, sendTo } from "./api.js";
 import { forgetTicket } from "./failover.js";
 import { html, useRef, useState } from "./html.js";
-import { showSignIn } from "./live.js";
+import { liveState, reconnect, showSignIn } from "./live.js";
 import { Problem } from "./problem.js";
 
 const LINK = /^#(sign-in|key)=(.+)$/;
@@ -14,14 +14,34 @@ const SIGNING_OUT = "meshinfer.signing-out";
 export const typed = { key: "" };
 let linkProblem = null;
 
-/** Sign in if the URL is the one-time link that `meshinfer up` prints, or a link with a client key. */
-export async function signInByLink() {
+/**
+ * Sign in if the URL is the one-time link that `meshinfer page` prints, or a link with a client key. `before` is the
+ * address to return to. Resolves to whether it was such a link.
+ */
+export async function signInByLink(before = location.pathname) {
   const [, kind, secret] = location.hash.match(LINK) ?? [];
-  if (!secret) return;
-  if (kind === "key") typed.key = secret;
-  history.replaceState(null, "", location.pathname); // remove the secret, so that it is not copied with the URL
-  // The sign-in form shows any error.
-  await call("POST", "page/sign-in", kind === "key" ? { key: secret } : { link: secret }).catch((error) => (linkProblem = error));
+  if (!secret) return false;
+  history.replaceState(null, "", before); // remove the secret, so that it is not copied with the URL
+  await signIn(kind === "key" ? { key: secret } : { link: secret }).catch((error) => (linkProblem = error));
+  return true;
+}
+
+/** The error of the latest link, until a sign-in succeeds or the user dismisses it. */
+export function LinkProblem() {
+  const [, redraw] = useState(0);
+  const dismiss = () => {
+    linkProblem = null;
+    redraw((count) => count + 1);
+  };
+  return linkProblem && html`<${Problem} error=${linkProblem} fix=${{ label: "Dismiss", act: dismiss }} />`;
+}
+
+async function signIn(credential) {
+  await sendTo({ url: "" }, "POST", "page/sign-in", credential); // the cookie belongs to the page's own address
+  localStorage.removeItem(SIGNING_OUT);
+  forgetTicket(); // it stands for the earlier key
+  typed.key = credential.key ?? "";
+  linkProblem = null;
 }
 
 export async function signOut() {
@@ -32,6 +52,7 @@ export async function signOut() {
   }
   forgetKey();
   await clearCookie();
+  if (!liveState().keyNeeded) reconnect(); // as a guest
 }
 
 /** Complete a sign-out that did not reach the page's laptop. */
@@ -54,14 +75,12 @@ addEventListener("storage", ({ key, newValue }) => key === SIGNING_OUT && newVal
 
 export function SignIn({ onDone }) {
   const [key, setKey] = useState("");
-  const [problem, setProblem] = useState(linkProblem);
+  const [problem, setProblem] = useState(null);
   const field = useRef(null);
   const submit = async (event) => {
     event.preventDefault();
     try {
-      await call("POST", "page/sign-in", { key });
-      localStorage.removeItem(SIGNING_OUT);
-      typed.key = key;
+      await signIn({ key });
       onDone();
     } catch (error) {
       setProblem(error);
@@ -71,13 +90,13 @@ export function SignIn({ onDone }) {
     <form class="card" onSubmit=${submit}>
       <img src="page/icon.svg" alt="" width="48" height="48" />
       <h1>Sign in to this node</h1>
-      <p>Type its API key, or a key that its owner has made for you. This browser needs it once.</p>
+      <p>Type its API key, or a key that its owner has made for you. This browser needs it once. The owner can also use the link that <code>meshinfer page</code> prints.</p>
       <input class="hidden" type="text" autocomplete="username" value="meshinfer" readonly tabindex="-1" aria-hidden="true" />
       <label>API key
         <input ref=${field} type="password" autocomplete="current-password" required autofocus value=${key}
           aria-describedby="sign-in-problem" onInput=${(event) => setKey(event.target.value)} />
       </label>
-      <div id="sign-in-problem"><${Problem} error=${problem} fix=${{ label: "Type the key", act: () => field.current.select() }} /></div>
+      <div id="sign-in-problem"><${Problem} error=${problem ?? linkProblem} fix=${{ label: "Type the key", act: () => field.current.select() }} /></div>
       <button class="primary">Sign in</button>
     </form>
   </main>`;

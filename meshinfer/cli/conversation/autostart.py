@@ -40,7 +40,7 @@ def provide_agent(api: str | None, home: Path | None, api_key: str) -> str:
     place = home_or_default(home).absolute()
     if home is None and not agent_runs(place):
         with suppress(MeshinferError):
-            get(DEFAULT_API_URL, api_key, "/node_id")
+            get(DEFAULT_API_URL, api_key, "/instance")  # another account's agent answers this too
             warn_of_other_version(DEFAULT_API_URL, api_key)
             return DEFAULT_API_URL
     expects_others = _expects_others(place)

@@ -16,7 +16,7 @@ NAME_RISK = (
     "Prefer HTTPS, and never use the owner's key with the name."
 )
 TUNNEL_RISK = (
-    "A tunnel or proxy that hides itself, such as `ssh -L` or a default nginx, gives its users the owner's rights. "
+    "A tunnel that hides itself and runs under your account, such as `ssh -L`, gives its users the owner's rights. "
     "Run `meshinfer config set api_key` before you use one."
 )
 

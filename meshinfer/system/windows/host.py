@@ -12,12 +12,14 @@ from functools import cache
 
 assert sys.platform == "win32"
 
+import pywintypes
 import win32api
 import win32security
 
 _DISPLAY_CLASS = "{4d36e968-e325-11ce-bfc1-08002be10318}"
 _PRESENT_OF_CLASS = 0x100 | 0x200
 """CM_GETIDLIST_FILTER_PRESENT and CM_GETIDLIST_FILTER_CLASS."""
+_QUERY_LIMITED_INFORMATION = 0x1000
 _MOST_ADAPTERS = 32
 _LIST_CHARACTERS = 32 * 1024
 """The size of the buffer for the list of device ids, each of which has at most 200 characters."""
@@ -26,7 +28,19 @@ _LIST_CHARACTERS = 32 * 1024
 @cache
 def user_sid() -> str:
     """The security identifier of the user who runs this process, such as `S-1-5-21-…-1001`."""
-    token = win32security.OpenProcessToken(win32api.GetCurrentProcess(), win32security.TOKEN_QUERY)
+    return _sid_of(win32api.GetCurrentProcess())
+
+
+def user_sid_of(pid: int) -> str:
+    """The same for another process. Raises OSError if that has ended, or if Windows hides its user."""
+    try:
+        return _sid_of(win32api.OpenProcess(_QUERY_LIMITED_INFORMATION, False, pid))
+    except pywintypes.error as error:
+        raise OSError(0, error.strerror, None, error.winerror) from None
+
+
+def _sid_of(process: int) -> str:
+    token = win32security.OpenProcessToken(process, win32security.TOKEN_QUERY)
     return win32security.ConvertSidToStringSid(win32security.GetTokenInformation(token, win32security.TokenUser)[0])
 
 

@@ -69,7 +69,7 @@ async def test_every_sign_of_a_proxy_ends_the_owners_rights(tmp_path: Path) -> N
         for name in names:
             found = [await role(node, {name: "ada.example"} | bearer(key)) for key in ("", "unused", node.ann)]
             assert found == [ApiRole.STRANGER, ApiRole.STRANGER, ApiRole.GUEST], name
-        assert await role(node, {"host": "host.docker.internal:52415"}) is ApiRole.OWNER
+        assert await role(node, {"host": "host.docker.internal:52415"}) is ApiRole.GUEST
 
 
 @pytest.mark.parametrize("settings", [{"allow_hosts": ("ada.example",)}, {"api_without_key": True}])

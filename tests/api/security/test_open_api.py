@@ -23,6 +23,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
 from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.system.network.peer_account import PeerAccount
 from meshinfer.system.privacy import exposure
 from meshinfer.transport.libp2p.connections import listening_on, open_listeners
 from meshinfer.transport.mesh_key import MeshKey
@@ -55,7 +56,11 @@ class Node:
         self, route: str, headers: dict[str, str], body: Any = None, peer: str = PHONE, host: str = LAPTOP
     ) -> httpx.Response:
         method, path = route.split()
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(self.app, client=(peer, 1))) as client:
+
+        async def app(scope: Any, receive: Any, send: Any) -> None:
+            await self.app({**scope, "state": {"peer_account": PeerAccount("1000", is_own=True)}}, receive, send)
+
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(peer, 1))) as client:
             return await client.request(method, f"http://{host}{path}", headers=headers, json=body)
 
     async def role(self, headers: dict[str, str], peer: str = PHONE, host: str = LAPTOP) -> ApiRole:
@@ -94,8 +99,8 @@ async def test_only_this_machine_needs_no_key(tmp_path: Path, settings: dict[str
 
 async def test_an_allowed_host_admits_no_other_machine(tmp_path: Path) -> None:
     node = Node(tmp_path, allow_hosts=("host.docker.internal", "laptop"))
-    for host, local_role in (("host.docker.internal", ApiRole.OWNER), (LAPTOP, GUEST)):
-        assert [await node.role({}, peer, host) for peer in (LOOPBACK, PHONE)] == [local_role, STRANGER]
+    for host in ("host.docker.internal", LAPTOP):
+        assert [await node.role({}, peer, host) for peer in (LOOPBACK, PHONE)] == [GUEST, STRANGER]
 
 
 async def test_an_owners_key_still_binds_local_programs(tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.serving.dormancy import wake_for_request
+from meshinfer.system.network.peer_account import PeerAccount
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.clocks import shared_time
 from meshinfer.testing.cluster import Cluster, SimNode
@@ -150,6 +151,7 @@ class HouseholdLaptop:
             "query_string": query.encode(),
             "headers": [(name.encode(), value.encode()) for name, value in fields.items()],
             "client": ("127.0.0.1", 1),
+            "state": {"peer_account": PeerAccount("1000", is_own=True)},
         }
         unread, status = [{"type": "http.request", "body": data, "more_body": not is_complete}], 0
 

@@ -1,0 +1,98 @@
+"""`system.network.peer_account`: whose program has connected. tests/api/security/test_accounts.py has other accounts."""
+
+from __future__ import annotations
+
+import ctypes
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from ctypes import c_int32, c_uint8, c_uint16, c_uint32, c_uint64
+
+import pytest
+
+from meshinfer.system.network.peer_account import _CONTAINER_GROUP, UNKNOWN_ACCOUNT, _End, _socket_in, peer_account
+from meshinfer.system.network.sockets import listen
+
+
+@contextmanager
+def connection(listening: str, dialled: str) -> Iterator[tuple[socket.socket, socket.socket]]:
+    if ":" in listening + dialled and not socket.has_dualstack_ipv6():
+        pytest.skip("no IPv6 here")
+    with (
+        listen(listening, 0) as listener,
+        socket.socket(socket.AF_INET6 if ":" in dialled else socket.AF_INET) as client,
+    ):
+        if ":" in dialled:
+            client.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        client.connect((dialled, listener.getsockname()[1]))
+        with listener.accept()[0] as accepted:
+            yield client, accepted
+
+
+@pytest.mark.parametrize(
+    ("listening", "dialled"),
+    [("127.0.0.1", "127.0.0.1"), ("::", "127.0.0.1"), ("::", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")],
+)
+def test_an_account_is_known_until_its_socket_is_closed(listening: str, dialled: str) -> None:
+    with connection(listening, dialled) as (client, accepted):
+        ends = accepted.getpeername()[:2], accepted.getsockname()[:2]
+        found = peer_account(*ends)
+        assert (bool(found.name), found.is_own, found.is_container) == (True, True, False)
+        client.shutdown(socket.SHUT_WR)
+        assert peer_account(*ends) == found
+        client.close()
+        assert peer_account(*ends) == UNKNOWN_ACCOUNT
+
+
+def test_a_listener_on_the_peers_port_is_not_the_peer() -> None:
+    with listen("127.0.0.1", 0) as one, listen("127.0.0.1", 0) as other:
+        assert peer_account(one.getsockname(), other.getsockname()) == UNKNOWN_ACCOUNT
+
+
+@pytest.mark.parametrize(
+    ("container", "below"),
+    [
+        ("/system.slice/docker.service", ""),
+        ("/system.slice/docker-0a1b.scope", "/init.scope"),
+        ("/docker", "/0a1b"),
+        ("/user.slice/user-1000.slice/user@1000.service/user.slice/libpod-0a1b.scope", "/container"),
+        ("/lxc.payload.web", "/system.slice/nginx.service"),
+        ("", "/user.slice/user-1000.slice/session-2.scope"),
+        ("", "/user.slice/user-1000.slice/user@1000.service/app.slice/app-flatpak-org.mozilla.firefox-12.scope"),
+        ("", "/user.slice/user-1000.slice/user@1000.service/app.slice/meshinfer.service"),
+    ],
+)
+def test_a_container_is_recognised_by_its_control_group(container: str, below: str) -> None:
+    found = _CONTAINER_GROUP.match(container + below)
+    assert (found[0] if found else "") == container
+
+
+def _record(kind: int, size: int, *fields: tuple[type, object]) -> bytes:
+    """A struct of xnu's headers, which are packed to 4 bytes, padded as in the table."""
+    typed = ((c_uint32, size), (c_uint32, kind), *fields)
+    members = [(f"field{index}", each) for index, (each, _) in enumerate(typed)]
+    layout = type("Record", (ctypes.Structure,), {"_layout_": "ms", "_pack_": 4, "_fields_": members})
+    return bytes(layout(*(value for _, value in typed))).ljust(size + -size % 8, b"\0")
+
+
+def _macos_socket(local: _End, foreign: _End, uid: int, state: int = 2) -> bytes:
+    ports = [(c_uint8 * 2, tuple(each.port)) for each in (foreign, local)]
+    addresses = [
+        (c_uint32 * 4, tuple(memoryview(each.address.rjust(16, b"\0")).cast("I"))) for each in (foreign, local)
+    ]
+    version = (c_uint8, 1 if len(local.address) == 4 else 2)
+    byte, short, word, long = ((each, 7) for each in (c_uint8, c_uint16, c_uint32, c_uint64))
+    connection = _record(0x10, 104, long, *ports, long, long, word, word, version, byte, byte, *addresses)
+    before_uid = (long, short, word, short, (c_uint16, state), long, word, word, *[short] * 5, word, word)
+    return connection + _record(0x1, 104, *before_uid, (c_uint32, uid), (c_int32, 4242)) + _record(0x2, 32)
+
+
+@pytest.mark.parametrize(("host", "other_host"), [("127.0.0.1", "127.0.0.2"), ("::1", "::2")])
+def test_the_table_of_macos_names_the_user(host: str, other_host: str) -> None:
+    client, server, closed = (_End.of(host, port) for port in (50000, 52415, 50001))
+    others = _macos_socket(server, client, 501) + _macos_socket(_End.of(other_host, 50000), server, 501)
+    table = bytes(24) + others + _macos_socket(closed, server, 501, state=1) + _macos_socket(client, server, 502)
+    assert _socket_in(table, client, server) == (502, 4242)
+    for rest, end in ((table, closed), (table[:-100], client)):
+        with pytest.raises(ConnectionError):
+            _socket_in(rest, end, server)
