@@ -5,7 +5,7 @@ import { ChatList } from "./chat_list.js";
 import { chatModels, ChatOptions, ModelChoice, usualModel } from "./chat_options.js";
 import { Composer } from "./composer.js";
 import { all, find, keepOptions, lacksSpace, newId, onChange, save, title, update, usualOptions } from "./conversations.js";
-import { keepDraft, readDraft } from "./drafts.js";
+import { hasPrivateDrafts, keepDraft, NEW, readDraft, setDraftsPrivate } from "./drafts.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
@@ -19,6 +19,7 @@ import { atVersion, withVersion } from "./versions.js";
 
 const NEAR_END_PIXELS = 80;
 const STORAGE_FULL = { message: "This browser's storage is full, so the latest messages of this chat end with the page." };
+const DISCARD_EDIT = "Discard your changes to the message that you are editing?";
 const GET_VISION = { label: "Get a model that does", href: "#/models" };
 const IDEAS = [
   "Explain how a laptop runs a language model, in three sentences.",
@@ -27,6 +28,8 @@ const IDEAS = [
 ];
 
 const WITH = "with:";
+// The options of the chat that has no message yet. They outlive the panel, as its draft does.
+let newOptions = {};
 
 /** The address of a new chat with this model. */
 export const chatWith = (model) => `#/chat/${WITH}${encodeURIComponent(model)}`;
@@ -35,30 +38,42 @@ export function Chat({ id }) {
   const conversations = useConversations();
   const isNew = !id || id.startsWith(WITH);
   const stored = isNew ? null : find(id);
-  const [chosen, setChosen] = useState(() => ({ model: new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? "" }));
-  const conversation = { id: "", messages: [], ...(stored ? { options: {}, ...stored } : { options: usualOptions(), ...chosen }) };
+  // The storage key of the unsent text, which survives even if another tab deletes the chat.
+  const draft = isNew ? NEW : id;
+  const [chosen, setChosen] = useState(() => new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? "");
+  const [, redraw] = useState(0);
+  const unbegun = () => ({ model: chosen, options: { ...usualOptions(), ...newOptions, isPrivate: [draft, NEW].some(hasPrivateDrafts) } });
+  const conversation = { id: "", messages: [], options: {}, ...(stored ?? unbegun()) };
   const { messages, options } = conversation;
+  // Whatever follows a private chat in this tab is private too: a new chat, or this one after a reload.
+  setDraftsPrivate(draft, Boolean(options.isPrivate));
+  if (options.isPrivate) setDraftsPrivate(NEW, true);
   const { models: held, instances, updatedAt } = useLive();
   const models = chatModels(held);
   const model = models[conversation.model] ? conversation.model : usualModel(models, instances) || (held[conversation.model] ? "" : conversation.model);
   const writing = useRunning(conversation);
-  // The storage key of the unsent text, which survives even if another tab deletes the chat.
-  const draft = isNew ? "new" : id;
   const [edited, setEdited, isEditLost] = useEdited(draft, conversation);
-  // A new chat forgets that it was private when this panel closes, so its draft must end too.
-  const isPrivateDraft = useRef(false);
-  if (isNew) isPrivateDraft.current = options.isPrivate;
-  useLayoutEffect(() => () => isPrivateDraft.current && keepDraft("new"), []);
   const tabTitle = options.isPrivate ? "Private chat" : stored ? title(stored) : "Chat"; // browsers keep titles in their history
   useLayoutEffect(() => {
     document.title = `${tabTitle} · meshinfer`;
     return () => (document.title = "meshinfer");
   }, [tabTitle]);
 
-  const choose = (other) => (stored ? update(id, () => ({ model: other })) : setChosen({ ...chosen, model: other }));
+  const choose = (other) => (stored ? update(id, () => ({ model: other })) : setChosen(other));
   const setOptions = (changes) => {
-    if (!stored) setChosen((before) => ({ ...before, options: { ...options, ...before.options, ...changes } }));
-    else keepOptions(update(id, (now) => ({ options: { ...now.options, ...changes } }))?.options ?? options);
+    if ("isPrivate" in changes) {
+      setDraftsPrivate(draft, changes.isPrivate);
+      // Text that waits in a private new chat is stored only if that chat itself is switched.
+      const isWaiting = newOptions.system || Object.keys(readDraft(NEW)).length > 0;
+      if (!stored || !isWaiting) setDraftsPrivate(NEW, changes.isPrivate);
+    }
+    if (stored) keepOptions(update(id, (now) => ({ options: { ...now.options, ...changes } }))?.options ?? options);
+    else newOptions = { ...newOptions, ...changes };
+    redraw((count) => count + 1);
+  };
+  const edit = (index) => {
+    if (index === edited) return;
+    if (edited === null || !isChanged(messages[edited], readDraft(`${draft} edit`)) || confirm(DISCARD_EDIT)) setEdited(index);
   };
   const begin = (question) => {
     const asked = [{ role: "user", ...question }];
@@ -69,13 +84,14 @@ export function Chat({ id }) {
     if (next.id !== id) {
       location.hash = `#/chat/${next.id}`;
       keepOptions(options);
-      setChosen({ model });
+      newOptions = {};
+      setChosen(model);
     }
     answer({ id: next.id, model }, next.messages.length);
   };
   const question = messages.findLastIndex((message) => message.role === "user");
   const again = (other = model) => answer({ id, model: other }, question + 1);
-  const fix = fixOf(messages.at(-1), { models, options, again, setOptions, edit: () => setEdited(question) });
+  const fix = fixOf(messages.at(-1), { models, options, again, setOptions, edit: () => edit(question) });
   const show = (index, version) => {
     setEdited(null);
     update(id, (now) => ({ messages: atVersion(now.messages, index, version) }));
@@ -97,7 +113,7 @@ export function Chat({ id }) {
   const actions = writing || edited !== null ? {} : { again: () => again(), goOn: () => goOn({ ...conversation, model }), show };
   return html`<div class="chat">
     <${ChatList} list=${conversations} current=${id} open=${listed} onClose=${() => setListed(false)} />
-    <section class="talk" aria-label="Conversation">
+    <section class=${options.isPrivate ? "talk private" : "talk"} aria-label="Conversation">
       <header class="talk-head">
         <button class="only-narrow quiet" type="button" aria-expanded=${listed} aria-label="Earlier conversations" title="Earlier conversations" onClick=${() => setListed(!listed)}>
           <${Icon} name=${listed ? "close" : "menu"} />
@@ -107,10 +123,11 @@ export function Chat({ id }) {
         <${ChatOptions} options=${options} onChange=${setOptions} hasMessages=${messages.length > 0} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
+      ${options.isPrivate && html`<div><p class="notice privacy" role="note"><${Icon} name="lock" /><span><strong>Private chat.</strong> It is not stored, and ends when you close or reload the page.</span></p></div>`}
       ${exporting.failure && html`<div><${Problem} ...${exporting.failure} /></div>`}
       ${lacksSpace(conversation) && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Export it", act: toExport }} /></div>`}
       ${!isNew && !stored && html`<div><p class="notice" role="status">This chat was deleted, or was private. Your next message begins a new one.</p></div>`}
-      <${Messages} key=${conversation.id} title=${title(conversation)} messages=${messages} writing=${writing} edited=${edited} fix=${fix} begin=${model && begin} edit=${setEdited} ...${actions} />
+      <${Messages} key=${conversation.id} title=${title(conversation)} messages=${messages} writing=${writing} edited=${edited} fix=${fix} begin=${model && begin} edit=${edit} ...${actions} />
       ${edited !== null && html`<p class="hint">You are editing a message. Its earlier version stays in the chat. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Cancel</button></p>`}
       ${isEditLost && html`<p class="notice" role="status">Another tab has changed the message that you were editing. Your text would now be sent as a new message.</p>`}
       ${!can(model, "vision") && messages.slice(0, edited ?? undefined).some((message) => message.images) && html`<p class="hint">${shortModel(model)} does not see the images of this chat.</p>`}
@@ -128,7 +145,6 @@ export function Chat({ id }) {
         onEditLast=${question >= 0 && !writing && edited === null ? () => setEdited(question) : null}
         key=${`${draft} ${edited}`}
         draft=${edited === null ? draft : `${draft} edit`}
-        isPrivate=${options.isPrivate}
         initial=${edited === null ? null : messages[edited]}
       />
     </section>
@@ -139,24 +155,30 @@ export function Chat({ id }) {
  * Track which user message is being edited, across reloads. Returns `[index or null, setEdited, isLost]`.
  * If another tab replaces that message, the edit ends, its text and files join the draft, and `isLost` is true.
  */
-function useEdited(draft, { messages, options }) {
+function useEdited(draft, { messages }) {
   const [, redraw] = useState(0);
   const marks = useRef({}).current; // the edited message's `{index, content}` before the edit, by draft key
   const mark = (marks[draft] ??= readDraft(`${draft} edited`));
   const setEdited = (index) => {
     marks[draft] = index === null ? {} : { index, content: `> ${messages[index].content}` };
-    keepDraft(`${draft} edited`, options.isPrivate ? {} : marks[draft]);
+    keepDraft(`${draft} edited`, marks[draft]);
     keepDraft(`${draft} edit`);
     redraw((count) => count + 1);
   };
   if (mark.content && (messages[mark.index]?.role !== "user" || `> ${messages[mark.index].content}` !== mark.content)) {
     const both = [readDraft(draft), readDraft(`${draft} edit`)];
     const content = both.map((one) => one.content).filter(Boolean).join("\n\n");
-    keepDraft(draft, { content, attachments: withAdded(...both.map(attachmentsOf)) }, options.isPrivate);
+    keepDraft(draft, { content, attachments: withAdded(...both.map(attachmentsOf)) });
     setEdited(null);
     marks[draft].isLost = messages.length > 0;
   }
   return [marks[draft].index ?? null, setEdited, marks[draft].isLost];
+}
+
+/** Whether the draft of an edit has anything that the message lacks. */
+function isChanged(message, draft) {
+  const summary = (one) => JSON.stringify([one.content, attachmentsOf(one).map(({ name, text }) => [name, text])]);
+  return draft.content !== undefined && summary(draft) !== summary(message);
 }
 
 /** The action that the chat offers to fix a failed response, or undefined if there is none. */

@@ -18,21 +18,21 @@ export function ChatList({ list, current, open, onClose }) {
     deleteChat(conversation.id);
   };
   const entry = (one) => html`
-    <a href=${`#/chat/${one.id}`} dir="auto" title=${title(one)} aria-current=${one.id === current ? "page" : null} onClick=${onClose}>${title(one)}</a>
+    <a href=${`#/chat/${one.id}`} dir="auto" title=${title(one)} aria-current=${one.id === current ? "page" : null} onClick=${onClose}>${one.options?.isPrivate && html`<${Icon} name="lock" /><span class="hidden">Private: </span>`}${title(one)}</a>
     <button class="quiet" type="button" aria-label=${`Rename ${title(one)}`} title="Rename" onClick=${() => setRenamed(one.id)}><${Icon} name="edit" /></button>
     <button class="quiet" type="button" aria-label=${`Delete ${title(one)}`} title="Delete" onClick=${() => forget(one)}><${Icon} name="trash" /></button>`;
   return html`<nav class="conversations ${open ? "open" : ""}" aria-label="Conversations">
     <a class="button new" href="#/chat" onClick=${onClose}><${Icon} name="plus" />New chat</a>
     ${
       (list.length > MANY || words) &&
-      html`<input type="search" aria-label="Search conversations" placeholder="Search" value=${words}
+      html`<input type="search" aria-label="Search conversations" autocomplete="off" placeholder="Search" value=${words}
         onInput=${(event) => setWords(event.target.value)} />`
     }
     ${found.length === 0 && words && html`<p class="empty">No conversation matches.</p>`}
     <ul>
       ${found.map((one) => html`<li key=${one.id}>${one.id === renamed ? html`<${Rename} conversation=${one} onDone=${() => setRenamed(null)} />` : entry(one)}</li>`)}
     </ul>
-    <p class="hint">Chats are stored in this browser. The laptops also keep <a href="#/mesh">a cache of them</a>.</p>
+    <p class="hint">Chats are stored in this browser, unless they are private. The laptops also keep <a href="#/mesh">a cache of them</a>.</p>
     <div class="backup">${list.length > 0 && html`<${BackUp} />`}<${Import} /></div>
   </nav>`;
 }
@@ -57,7 +57,7 @@ function Rename({ conversation, onDone }) {
     end(true);
   };
   return html`<form onSubmit=${submit}>
-    <input ref=${field} aria-label="Name of the chat" dir="auto" maxlength="200" value=${name} onInput=${(event) => setName(event.target.value)}
+    <input ref=${field} aria-label="Name of the chat" autocomplete="off" dir="auto" maxlength="200" value=${name} onInput=${(event) => setName(event.target.value)}
       onBlur=${() => end(true)} onKeyDown=${(event) => event.key === "Escape" && end(false)} />
   </form>`;
 }

@@ -97,7 +97,7 @@ export function ChatOptions({ options, onChange, hasMessages }) {
         Private: not stored in this browser or on any laptop's disk
       </label>
       <label>System prompt
-        <textarea rows="3" dir="auto" value=${options.system ?? ""} placeholder="You answer in one sentence."
+        <textarea rows="3" dir="auto" autocomplete="off" value=${options.system ?? ""} placeholder="You answer in one sentence."
           onInput=${set("system")} />
       </label>
       <label>Thinking
@@ -120,7 +120,7 @@ export function ChatOptions({ options, onChange, hasMessages }) {
           </label>`,
         )}
       </div>
-      <p class="hint">New chats begin with the options that you used last, except those of private chats.</p>
+      <p class="hint">New chats begin with the options that you used last, except those of private chats. They stay private in this tab until you switch that off.</p>
     </div>
   </details>`;
 }

@@ -19,13 +19,15 @@ const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
  * The message input, with its attachments and the send or stop button.
  *
  * - `earlier`: the messages that this one follows.
- * - `draft`: the key under which the unsent message is kept; only in memory if `isPrivate`.
+ * - `draft`: the key under which the unsent message is kept.
  * - `initial`: the message being edited. `onCancel` ends the edit.
  * - `onEditLast`: called when the user presses the up arrow in an empty field.
  * - `early`: the models are not known yet. A message sent meanwhile waits until they are.
  * - `toVision`: the fix to offer if `model` does not accept images.
+ *
+ * `autocomplete="off"` keeps the text out of the file from which a browser restores its tabs.
  */
-export function Composer({ model, earlier, toVision, draft, isPrivate, initial, early, disabled, busy, onSend, onStop, onCancel, onEditLast }) {
+export function Composer({ model, earlier, toVision, draft, initial, early, disabled, busy, onSend, onStop, onCancel, onEditLast }) {
   const [first] = useState(() => (readDraft(draft).content === undefined && initial) || readDraft(draft));
   const [text, setText] = useState(first.content ?? "");
   // Whether a submitted message is waiting for the model list or for its files.
@@ -39,8 +41,8 @@ export function Composer({ model, earlier, toVision, draft, isPrivate, initial, 
     if (initial || HAS_KEYBOARD) field.current.focus();
   }, []);
   useLayoutEffect(() => {
-    keepDraft(draft, { content: text, attachments }, isPrivate);
-  }, [text, attachments, isPrivate]);
+    keepDraft(draft, { content: text, attachments });
+  }, [text, attachments]);
   useLayoutEffect(() => {
     field.current.style.height = "auto";
     field.current.style.height = `${field.current.scrollHeight}px`;
@@ -109,6 +111,7 @@ export function Composer({ model, earlier, toVision, draft, isPrivate, initial, 
       rows="1"
       dir="auto"
       aria-label="Message"
+      autocomplete="off"
       placeholder=${disabled ? "Download a model first" : due.length > 0 ? "Reading the file …" : isOver ? `Drop ${kinds} here` : "Write a message"}
       value=${text}
       onInput=${(event) => setText(event.target.value)}

@@ -2,7 +2,7 @@
 //
 // Other tabs can modify the same entries, so every change goes through `update`, which re-reads the stored state first.
 
-import { forgetDrafts } from "./drafts.js";
+import { forgetDrafts, setDraftsPrivate } from "./drafts.js";
 import { deleteImage, storeImage } from "./images.js";
 import { everyMessage } from "./versions.js";
 
@@ -17,6 +17,8 @@ const unsaved = new Map();
 const parsed = new Map();
 // Storage key → time of deletion. If another tab rewrites such an entry, except by an import, it is deleted again.
 const removed = new Map();
+// Carries the id of each chat that becomes private, because other tabs may have drafts of it.
+const privacyNews = new BroadcastChannel("meshinfer.private");
 
 /** All conversations, newest first. An entry that cannot be read is skipped. */
 export function all() {
@@ -48,6 +50,13 @@ export function keepOptions({ isPrivate, ...options }) {
   }
 }
 
+/** Remove a system prompt from the usual options, unless a stored chat has it too. */
+function forgetSystemPrompt(text) {
+  const { system, ...others } = usualOptions();
+  const isStored = Object.keys(localStorage).some((key) => key.startsWith(PREFIX) && read(key)?.options?.system === text);
+  if (system === text && !isStored) keepOptions(others);
+}
+
 /** Store the fields that `change` returns for a conversation. Returns the result; null if it has been deleted. */
 export function update(id, change) {
   const before = find(id);
@@ -57,12 +66,20 @@ export function update(id, change) {
 /** Save a conversation. If the storage is full, the stored version stays and the new one is held in memory. */
 export function save(conversation) {
   const key = PREFIX + conversation.id;
-  const [before, used] = [imagesOf(read(key)), imagesOf(conversation)];
+  const stored = read(key);
+  const [before, used] = [imagesOf(stored), imagesOf(conversation)];
+  setDraftsPrivate(conversation.id, Boolean(conversation.options?.isPrivate));
   if (conversation.options?.isPrivate) {
     for (const [id, image] of before) deleteImage(image, used.has(id));
     localStorage.removeItem(key);
+    if (stored || lacksSpace(find(conversation.id) ?? {})) {
+      removed.set(key, Date.now());
+      forgetSystemPrompt(conversation.options.system);
+      privacyNews.postMessage(conversation.id);
+    }
     unsaved.set(conversation.id, conversation);
   } else if (write(conversation)) {
+    removed.delete(key);
     for (const [id, image] of before) if (!used.has(id)) deleteImage(image);
     for (const [id, image] of used) if (!before.has(id)) storeImage(image);
     unsaved.delete(conversation.id);
@@ -127,6 +144,11 @@ export function onChange(listener) {
 function notifyListeners() {
   for (const listener of listeners) listener();
 }
+
+privacyNews.onmessage = ({ data: id }) => {
+  setDraftsPrivate(id, true);
+  notifyListeners();
+};
 
 addEventListener("storage", (event) => {
   if (removed.get(event.key) > (read(event.key)?.imported ?? 0)) localStorage.removeItem(event.key);

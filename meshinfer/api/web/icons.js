@@ -30,6 +30,7 @@ const PATHS = {
   camera: "M3 8h4l2-3h6l2 3h4v11H3zM12 10a3 3 0 1 0 0 6 3 3 0 0 0 0-6z",
   search: "M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14zM16 16l4.5 4.5",
   warning: "M12 4 3 20h18zM12 10v5M12 17.5v.01",
+  lock: "M5 11h14v9H5zM8 11V8a4 4 0 0 1 8 0v3",
   out: "M10 4H5v16h5M14 8l4 4-4 4M18 12H9",
 };
 

@@ -21,6 +21,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
+from meshinfer.system.network.peer_account import PeerAccount
 from tests.tools.backend import FakeBackend
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,8 @@ class Node:
 
     def __init__(self) -> None:
         self.backend: FakeBackend
+        self.account: PeerAccount | None = None
+        """Replaces the account of all connections, which the browser keeps between tests."""
         self._app: ASGIApp
         self._jobs: list[trio.CancelScope] = []
         self._ready = threading.Event()
@@ -74,6 +77,8 @@ class Node:
                 await trio.sleep_forever()
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if self.account:
+            scope = {**scope, "state": {"peer_account": self.account}}
         await self._app(scope, receive, send)
 
     def renew(self, home: Path, memory_bytes: int, settings: dict[str, Any], kind: type[FakeBackend]) -> None:

@@ -1,16 +1,15 @@
-"""The prefix cache on the page: showing, clearing and switching it, and private chats."""
+"""The prefix cache on the page: showing, clearing and switching it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 from playwright.sync_api import expect
 
 from meshinfer.base.errors import DeadlineExceeded
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
-from tests.tools.backend import NODE_IDS, Script
+from tests.tools.backend import NODE_IDS
 
 
 def test_the_cache_is_cleared_and_switched(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
@@ -55,19 +54,3 @@ def test_a_loss_is_said_to_mean_the_disk_or_a_wait(
             "90,000"
         )
         expect(page.get_by_text("It waits instead of running from disk, because it is a dense model")).to_be_visible()
-
-
-@pytest.mark.slow
-def test_a_private_chat_is_stored_nowhere(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
-    node = start_node()
-    node.backend.script = Script(answer="It is safe.")
-    with open_page(node) as page:
-        page.get_by_label("Options").click()
-        page.get_by_label("Private").check()
-        page.keyboard.press("Escape")
-        page.get_by_label("Message", exact=True).fill("my secret")
-        assert "secret" not in page.evaluate("JSON.stringify(sessionStorage)")
-        page.keyboard.press("Enter")
-        expect(page.get_by_text("It is safe.")).to_be_visible()
-        assert "secret" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
-    assert [request.stores_cache for request in node.backend.requests] == [False]

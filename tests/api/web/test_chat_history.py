@@ -104,6 +104,83 @@ def test_a_new_chat_is_empty_and_has_the_last_options(node: Node, page: Page):
     assert "SECRET" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
 
 
+def set_private(page: Page, is_private: bool) -> None:
+    page.get_by_label("Options").click()
+    page.get_by_label("Private").set_checked(is_private)
+    page.keyboard.press("Escape")
+
+
+def storage(page: Page) -> str:
+    return page.evaluate("JSON.stringify([localStorage, sessionStorage, document.title])")
+
+
+def visit_models(page: Page) -> None:
+    for panel in ("Models", "Chat"):
+        link = page.get_by_role("navigation", name="Panels").get_by_role("link", name=panel)
+        link.click()
+        expect(link).to_have_attribute("aria-current", "page")
+
+
+def test_only_the_user_switches_private_off(node: Node, page: Page):
+    banner = page.get_by_text("Private chat.")
+    set_private(page, True)
+    field(page).fill("SECRET")
+    visit_models(page)
+    expect(field(page)).to_have_value("SECRET")
+    for leave in (lambda: None, page.reload, page.get_by_role("link", name="New chat").click):
+        leave()
+        expect(page.get_by_role("article")).to_have_count(0)
+        expect(banner).to_be_visible()
+        say(node, page, "SECRET", "A")
+        assert "SECRET" not in storage(page)
+    assert not any(each.stores_cache for each in node.backend.requests)
+    expect(page.get_by_role("link", name="Private: SECRET")).to_have_count(2)
+    set_private(page, False)
+    page.reload()
+    expect(texts(page)).to_have_text(["SECRET", "A"])
+    page.get_by_role("link", name="New chat").click()
+    expect(page.get_by_role("article")).to_have_count(0)
+    expect(banner).to_be_hidden()
+
+
+def test_a_chat_that_becomes_private_leaves_nothing_in_any_tab(node: Node, page: Page):
+    page.get_by_label("Options").click()
+    page.get_by_label("System prompt").fill("SECRET rule")
+    page.keyboard.press("Escape")
+    say(node, page, "SECRET question", "SECRET response")
+    with closing(page.context.new_page()) as other:
+        other.goto(page.url)
+        for tab in (other, page):
+            field(tab).fill("SECRET draft")
+            button(tab, "Edit this message").click()
+            expect(field(tab)).to_have_value("SECRET question")
+            field(tab).fill("SECRET edit")
+        set_private(page, True)
+        for tab in (page, other):
+            expect(tab.get_by_text("Private chat.")).to_be_visible()
+            assert "SECRET" not in storage(tab)
+    visit_models(page)
+    expect(field(page)).to_have_value("SECRET edit")
+    button(page, "Cancel").click()
+    expect(field(page)).to_have_value("SECRET draft")
+    assert "SECRET" not in storage(page)
+
+
+def test_a_changed_edit_is_discarded_only_after_a_question(node: Node, page: Page):
+    say(node, page, "one", "A")
+    say(node, page, "two", "B")
+    page.evaluate("window.asked = 0; window.confirm = () => ++asked > 1; 0")
+    edits = button(page, "Edit this message")
+    for edit, text in ((edits.last, "two"), (edits.first, "one")):
+        edit.click()
+        expect(field(page)).to_have_value(text)
+    field(page).fill("better")
+    for edit, asked, text in ((edits.first, 0, "better"), (edits.last, 1, "better"), (edits.last, 2, "two")):
+        edit.click()
+        expect(field(page)).to_have_value(text)
+        assert page.evaluate("asked") == asked
+
+
 def test_edits_and_further_tries_keep_the_earlier_versions(node: Node, page: Page):
     say(node, page, "one", "A")
     say(node, page, "two", "B")

@@ -22,7 +22,9 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.models.catalogue import CHOICES
+from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT
 from meshinfer.topology.card import TransferReport
+from meshinfer.transport.home_secret import provide_secret
 from meshinfer.wire.model_copies import CopiesReport
 from meshinfer.wire.roster import RosterEntry
 from tests.api.admin.test_forms import as_windows
@@ -415,6 +417,29 @@ def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
     with open_page(node, f"#sign-in={link}") as page:
         expect(page.get_by_label("API key")).to_be_visible()
         expect(page.get_by_role("alert")).to_contain_text("link was already used")
+
+
+def test_links_sign_in_a_tab_that_already_shows_the_page(
+    start_node: Callable[..., Any], open_page: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+):
+    node = start_node()
+    key = httpx.post(f"{node.url}/keys", json={"name": "phone"}).json()["key"]
+    monkeypatch.setattr(node, "account", UNKNOWN_ACCOUNT)
+    with open_page(node, "#/connect") as page:
+        guest, mesh = page.get_by_text("You are a guest here."), page.get_by_role("link", name="Mesh", exact=True)
+        expect(guest).to_be_visible()
+        page.goto(f"{node.url}/#sign-in=used")
+        expect(page.get_by_role("alert")).to_contain_text("link was already used")
+        page.goto(f"{node.url}/#sign-in={SignInCookies(provide_secret(tmp_path)).new_link()}")
+        expect(mesh).to_be_visible()
+        page.goto(f"{node.url}/#key={key}")
+        expect(mesh).to_be_hidden()
+        expect(page.get_by_label("API key in these snippets")).to_be_visible()
+        expect(page).to_have_url(f"{node.url}/#/connect")
+        page.goto(f"{node.url}/#sign-in={SignInCookies(provide_secret(tmp_path)).new_link()}")
+        expect(mesh).to_be_visible()
+        page.get_by_role("button", name="Sign out").click()
+        expect(guest).to_be_visible()
 
 
 def test_a_lost_node_is_told_with_the_age_of_what_is_shown(
