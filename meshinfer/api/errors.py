@@ -74,12 +74,6 @@ class NotAllowed(MeshinferError):
     code = "invalid_api_key"
 
 
-class Forbidden(MeshinferError):
-    """The request comes from a web page of another origin, or the client lacks permission."""
-
-    code = "forbidden"
-
-
 class BodyTooLarge(MeshinferError):
     """The body is larger than `api_body_limit_bytes`."""
 

@@ -193,6 +193,12 @@ class EngineFault(MeshinferError):
     code = "engine_fault"
 
 
+class Forbidden(MeshinferError):
+    """The request comes from a web page of another origin, or the client lacks permission."""
+
+    code = "forbidden"
+
+
 ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
     error.code: error
     for error in (
@@ -214,6 +220,7 @@ ERRORS_BY_CODE: dict[str, type[MeshinferError]] = {
         ProtocolError,
         CorruptModel,
         EngineFault,
+        Forbidden,
     )
 }
 """Maps each error code to its class, to rebuild an exception that was received from another process."""

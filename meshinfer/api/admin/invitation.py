@@ -12,9 +12,9 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.schemas import InvitationAnswer
 from meshinfer.api.backend import Backend
-from meshinfer.api.errors import Forbidden
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.auth import is_loopback
+from meshinfer.base.errors import Forbidden
 from meshinfer.config import Settings
 from meshinfer.transport.invitation import format_invitation, inviting_addresses
 

@@ -21,10 +21,9 @@ from starlette.datastructures import URL
 from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshinfer.api.errors import Forbidden
 from meshinfer.api.http.routing import error_response
 from meshinfer.api.security.auth import is_loopback
-from meshinfer.base.errors import BadInput
+from meshinfer.base.errors import BadInput, Forbidden
 from meshinfer.config import Settings
 
 log = logging.getLogger("meshinfer.http")

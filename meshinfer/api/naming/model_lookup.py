@@ -9,11 +9,10 @@ from dataclasses import replace
 import trio
 
 from meshinfer.api.backend import Backend, nameable_models
-from meshinfer.api.errors import Forbidden
 from meshinfer.api.naming.model_names import MAX_NAME_CHARACTERS, MeantModel, ModelNames, plain_name
 from meshinfer.api.parameters.request_fields import model_id_of
 from meshinfer.api.security.access import IS_OWNER_CALLING
-from meshinfer.base.errors import Refused, UnknownModel
+from meshinfer.base.errors import Forbidden, Refused, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import own_dormancy

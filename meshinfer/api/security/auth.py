@@ -48,7 +48,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from meshinfer.api.errors import Forbidden, NotAllowed
+from meshinfer.api.errors import NotAllowed
 from meshinfer.api.http.protocols import KEY_HEADERS
 from meshinfer.api.http.routing import corrected, error_response
 from meshinfer.api.page import PREFIX
@@ -66,7 +66,7 @@ from meshinfer.api.security.cors import (
 )
 from meshinfer.api.security.failover import FailoverTokens
 from meshinfer.api.security.sign_in import CookieSigners, owners_key_at_mesh_name
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
 from meshinfer.serving.records.registry import ModelRegistry

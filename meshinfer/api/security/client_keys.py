@@ -13,8 +13,7 @@ from dataclasses import dataclass
 
 from starlette.requests import Request
 
-from meshinfer.api.errors import Forbidden
-from meshinfer.base.errors import QueueFull
+from meshinfer.base.errors import Forbidden, QueueFull
 from meshinfer.system.network.peer_account import PeerAccount
 from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
 

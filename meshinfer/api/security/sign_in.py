@@ -39,12 +39,13 @@ from starlette.requests import Request, cookie_parser
 from starlette.responses import Response
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
-from meshinfer.api.errors import Forbidden, NotAllowed
+from meshinfer.api.errors import NotAllowed
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.access import ApiRole
 from meshinfer.api.security.client_keys import ClientKey, hash_of
 from meshinfer.api.security.cors import forwarded, host_name, own_origins
+from meshinfer.base.errors import Forbidden
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
 from meshinfer.serving.records.registry import ModelRegistry

@@ -69,9 +69,9 @@ def prepared_model(dials: Dials, mesh: BatchMesh) -> Dials:
     def load() -> None:
         if engines:
             reserve(dials, None, None, None, engines)
-        preload(dials)
+        preload(dials, is_optional=True)
 
-    if not mesh.api:  # a client's key may not load a model
+    if not mesh.api:
         offering_extra(load, home_or_default(mesh.home), mesh.api_key)
     return dials
 

@@ -269,7 +269,7 @@ def run(
                 _embed(dials, question, attached, as_json=as_json)
             return
         if question is None:
-            preload(dials)
+            preload(dials, is_optional=not only_loads)
             # Do not send a keep-alive of 0 yet: it would unload the model before the first response.
             if only_loads or keep_alive:
                 keep_loaded(dials)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.api.spec.clients import AGENT_CONTEXT
+from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
 from meshinfer.cli.agents.agent_lookup import agent_url, meant_model, model_capabilities, usable_context, weights_of
 from meshinfer.cli.agents.instances import Loader, has_cache_for
 from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS, CodingAgent, only_model, warn_of_short_context
@@ -96,10 +98,11 @@ def _served(url: str, api_key: str, model: str, context: int | None) -> Served:
     def suits(placement: PlacementAnswer) -> bool:
         return context is None or has_cache_for(placement, context, None)
 
-    with Steps() as steps:
-        instance = Loader(url, api_key, weights_of(url, api_key, model)).ready(
-            {"model_id": model, "context": context}, suits, steps.tell
-        )
-    usable = usable_context(url, api_key, model) or instance["placement"]["context_tokens"]
+    reserved = AGENT_CONTEXT
+    with Steps() as steps, suppress(Forbidden):  # a guest's first request loads the model
+        loader = Loader(url, api_key, weights_of(url, api_key, model))
+        instance = loader.ready({"model_id": model, "context": context}, suits, steps.tell)
+        reserved = instance["placement"]["context_tokens"]
+    usable = usable_context(url, api_key, model) or reserved
     takes_images = "vision" in model_capabilities(url, api_key).get(model, ())
     return Served(url, api_key or "unused", model, min(context or usable, usable), takes_images)

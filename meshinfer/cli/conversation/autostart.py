@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from rich.text import Text
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import Forbidden, MeshinferError
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agents.agent_lookup import home_names, mesh_names, store_of, update_selected, weights_of
 from meshinfer.cli.agents.background import LOG_NAME, await_others, ensure_agent
@@ -171,8 +171,8 @@ def model_to_pull(what: str, home: Path | None, api_key: str) -> str:
     return model_to_get(what, others, [each.name for each in found], prefer_held=False)
 
 
-def preload(dials: Dials) -> None:
-    """Load the model before the first question is typed."""
-    with Steps() as steps:
+def preload(dials: Dials, *, is_optional: bool = False) -> None:
+    """Load the model before the first question. A guest may not: if `is_optional`, that question then loads it."""
+    with Steps() as steps, suppress(Forbidden) if is_optional else nullcontext():
         model_id = weights_of(dials.url, dials.api_key, dials.model)
         Loader(dials.url, dials.api_key, model_id).ready({"model_id": model_id}, lambda _: True, steps.tell)

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,11 @@ from meshinfer import Node
 from meshinfer.api.http import server as http_server
 from meshinfer.api.security.access import ACCESS, ApiRole
 from meshinfer.api.security.client_keys import account_id
+from meshinfer.base.errors import Forbidden
 from meshinfer.cli.app import app
+from meshinfer.cli.commands.launch import _served
+from meshinfer.cli.conversation.autostart import preload
+from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.transport.home_lock import note_api, one_agent
 from meshinfer.transport.home_secret import secret_for
@@ -88,6 +93,11 @@ async def test_an_unknown_account_is_refused_on_every_route_of_the_owner(tmp_pat
         for name in (name for name, role in ACCESS.items() if role is ApiRole.OWNER):
             response = await client.request(*re.sub(r"{.*}", "unknown", name).split())
             assert (response.status_code, "meshinfer page" in response.text) == (403, True), name
+        dials = Dials(server.url, "", ASK["model"], None, None, None)
+        await trio.to_thread.run_sync(partial(preload, dials, is_optional=True))  # as a chat in a terminal begins
+        with pytest.raises(Forbidden):
+            await trio.to_thread.run_sync(preload, dials)
+        assert (await trio.to_thread.run_sync(_served, server.url, "", dials.model, None)).key == "unused"
     async with running(tmp_path, api_without_key=True) as server:
         assert (await server.http("GET", "/keys")).is_success
 
