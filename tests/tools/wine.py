@@ -44,6 +44,11 @@ threading.Thread(target=lambda: (os.read(0, 1), child.stdin.close()), daemon=Tru
 os._exit(child.wait())
 """
 """Passes the end of standard input on. Wine cannot peek into a Linux pipe, so an agent would take one for closed."""
+_OWN_SOCKETS = (
+    "import os, sys; name = 'meshinfer.system.windows.connections'; sys.modules[name] = type(sys)(name); "
+    "sys.modules[name].process_at = lambda *_, pid=os.getpid(): pid"
+)
+"""A line for a .pth file that attributes each connection to the asking process. Wine's table has 0 for every process."""
 
 
 def windows_path(path: Path | str) -> str:
@@ -173,7 +178,7 @@ def _clone(template: Path, prefix: Path, kernels: Path) -> None:
     shutil.copytree(template, prefix, symlinks=True, ignore=lambda at, _: os.listdir(at) if Path(at) == system else ())  # noqa: PTH208
     (prefix / "drive_c" / "windows").rmdir()
     (prefix / "drive_c" / "windows").symlink_to(system)
-    (prefix / "drive_c" / "meshinfer.pth").write_text(windows_path(_CHECKOUT), encoding="utf-8")
+    (prefix / "drive_c" / "meshinfer.pth").write_text(f"{windows_path(_CHECKOUT)}\n{_OWN_SOCKETS}", encoding="utf-8")
     # The test models are downloaded once for both systems.
     assets = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets"
     cache = prefix / "drive_c" / "users" / USER / "AppData" / "Local" / "meshinfer" / "Cache"

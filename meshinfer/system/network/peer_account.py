@@ -87,13 +87,12 @@ def peer_account(peer: tuple[str, int], own: tuple[str, int]) -> PeerAccount:
             from meshinfer.system.windows import connections, host  # noqa: PLC0415 - imports only on Windows
 
             pid = connections.process_at(theirs.address, theirs.port, ours.address, ours.port)
-            name, own_name = host.user_sid_of(pid), host.user_sid()
+            (name, program), own_name = host.user_and_program(pid), host.user_sid()
         else:
             uid, pid = _socket_in(_macos_table(), theirs, ours)
             name, own_name = str(uid), str(os.geteuid())
-        # Only this account's programs are sure to be visible.
-        is_forwarded = name == own_name and bool(_FORWARDER.match(psutil.Process(pid).name()))
-        return PeerAccount(name, name == own_name, is_forwarded)
+            program = psutil.Process(pid).name() if name == own_name else ""  # macOS may hide other accounts' programs
+        return PeerAccount(name, name == own_name, bool(_FORWARDER.match(Path(program).name)))
     return UNKNOWN_ACCOUNT
 
 

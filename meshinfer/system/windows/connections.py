@@ -19,14 +19,18 @@ _read_table = ctypes.WinDLL("iphlpapi").GetExtendedTcpTable
 
 
 def process_at(address: bytes, port: bytes, remote_address: bytes, remote_port: bytes) -> int:
-    """The process that has made a socket. All arguments are in network byte order. Raises OSError if there is none."""
+    """The process that has made a socket, or 0 once that is closed. All arguments are in network byte order.
+
+    Raises:
+        OSError: there is no such connection.
+    """
     for family, row in _ROWS.items():
         prefix = _MAPPED if family == socket.AF_INET6 and len(address) == 4 else b""
         wanted = (prefix + address, port, prefix + remote_address, remote_port)
         for each in row.iter_unpack(_table(family)):
-            if each[:4] == wanted and each[4]:  # a closed socket has the process 0
+            if each[:4] == wanted:
                 return each[4]
-    raise ConnectionError("no open socket")
+    raise ConnectionError("no such connection")
 
 
 def _table(family: socket.AddressFamily) -> bytes:

@@ -5,13 +5,11 @@ The registry is the source: any user may read it, it takes milliseconds, and unl
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import os
 import sys
 import winreg
 from contextlib import suppress
-from ctypes import wintypes
 from typing import Any
 
 from meshinfer.system.windows.firewall_rules import (
@@ -31,7 +29,6 @@ LOCAL_STORE = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\Firewa
 MANAGED_STORES = (rf"{LOCAL_STORE}\Mdm", r"SOFTWARE\Policies\Microsoft\WindowsFirewall")
 """The registry keys of firewall settings from device management and from group policy, which takes precedence."""
 _FIREWALL_CATEGORY = 2
-_QUERY_LIMITED_INFORMATION = 0x1000
 
 
 def program_of(pid: int | None) -> str:
@@ -39,16 +36,13 @@ def program_of(pid: int | None) -> str:
 
     `sys.executable` does not suffice, because in a venv it is only a launcher.
     """
-    import pywintypes
     import win32api
 
-    query = ctypes.WinDLL("kernel32").QueryFullProcessImageNameW
-    query.argtypes = (wintypes.HANDLE, wintypes.DWORD, wintypes.LPWSTR, wintypes.LPDWORD)
-    path = ctypes.create_unicode_buffer(32768)
-    with suppress(pywintypes.error):
-        process = win32api.OpenProcess(_QUERY_LIMITED_INFORMATION, False, pid or os.getpid())
-        query(int(process), 0, path, ctypes.byref(wintypes.DWORD(len(path))))
-    return path.value or win32api.GetModuleFileName(0)
+    from meshinfer.system.windows.host import user_and_program
+
+    with suppress(OSError):
+        return user_and_program(pid or os.getpid())[1]
+    return win32api.GetModuleFileName(0)
 
 
 def read_firewall(root: Any = winreg.HKEY_LOCAL_MACHINE) -> FirewallState | None:

@@ -31,10 +31,16 @@ def user_sid() -> str:
     return _sid_of(win32api.GetCurrentProcess())
 
 
-def user_sid_of(pid: int) -> str:
-    """The same for another process. Raises OSError if that has ended, or if Windows hides its user."""
+def user_and_program(pid: int) -> tuple[str, str]:
+    """The SID and the executable of a process. Raises OSError if there is none, or if Windows hides its user."""
     try:
-        return _sid_of(win32api.OpenProcess(_QUERY_LIMITED_INFORMATION, False, pid))
+        process = win32api.OpenProcess(_QUERY_LIMITED_INFORMATION, False, pid)
+        query = ctypes.WinDLL("kernel32").QueryFullProcessImageNameW
+        query.argtypes = (wintypes.HANDLE, wintypes.DWORD, wintypes.LPWSTR, wintypes.LPDWORD)
+        path = ctypes.create_unicode_buffer(32768)
+        if not query(int(process), 0, path, ctypes.byref(wintypes.DWORD(len(path)))):
+            raise ctypes.WinError()
+        return _sid_of(process), path.value
     except pywintypes.error as error:
         raise OSError(0, error.strerror, None, error.winerror) from None
 

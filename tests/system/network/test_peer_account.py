@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import ctypes
+import os
+import runpy
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ctypes import c_int32, c_uint8, c_uint16, c_uint32, c_uint64
+from pathlib import Path
 
 import pytest
 
+from meshinfer.system import windows
 from meshinfer.system.network.peer_account import _CONTAINER_GROUP, UNKNOWN_ACCOUNT, _End, _socket_in, peer_account
 from meshinfer.system.network.sockets import listen
 
@@ -29,10 +33,15 @@ def connection(listening: str, dialled: str) -> Iterator[tuple[socket.socket, so
             yield client, accepted
 
 
-@pytest.mark.parametrize(
+with_all_families = pytest.mark.parametrize(
     ("listening", "dialled"),
     [("127.0.0.1", "127.0.0.1"), ("::", "127.0.0.1"), ("::", "::1"), ("127.0.0.1", "::ffff:127.0.0.1")],
 )
+needs_processes = pytest.mark.not_wine("its table of connections names no process")
+
+
+@needs_processes
+@with_all_families
 def test_an_account_is_known_until_its_socket_is_closed(listening: str, dialled: str) -> None:
     with connection(listening, dialled) as (client, accepted):
         ends = accepted.getpeername()[:2], accepted.getsockname()[:2]
@@ -44,6 +53,21 @@ def test_an_account_is_known_until_its_socket_is_closed(listening: str, dialled:
         assert peer_account(*ends) == UNKNOWN_ACCOUNT
 
 
+@pytest.mark.windows
+@with_all_families
+def test_the_table_of_windows_has_the_connection(listening: str, dialled: str) -> None:
+    # Wine's sessions replace the imported module.
+    process_at = runpy.run_path(str(Path(windows.__file__).with_name("connections.py")))["process_at"]
+    with connection(listening, dialled) as (_, accepted):
+        ends = accepted.getpeername()[:2], accepted.getsockname()[:2]
+        peer, own = (_End.of(*each) for each in ends)
+        assert process_at(peer.address, peer.port, own.address, own.port) in {os.getpid(), 0}
+        with pytest.raises(ConnectionError):
+            process_at(peer.address, peer.port, own.address, peer.port)
+        assert peer_account(*ends).is_own
+
+
+@needs_processes
 def test_a_listener_on_the_peers_port_is_not_the_peer() -> None:
     with listen("127.0.0.1", 0) as one, listen("127.0.0.1", 0) as other:
         assert peer_account(one.getsockname(), other.getsockname()) == UNKNOWN_ACCOUNT
