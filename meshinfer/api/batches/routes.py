@@ -33,7 +33,7 @@ from meshinfer.api.batches.objects import (
     file_object,
 )
 from meshinfer.api.batches.upload import Upload
-from meshinfer.api.errors import BadParameter, Forbidden
+from meshinfer.api.errors import BadParameter
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.budget import RequestAccount, account_of
 from meshinfer.api.http.routing import Endpoints, route
@@ -42,7 +42,7 @@ from meshinfer.api.http.validation import shown, validated
 from meshinfer.api.naming.model_lookup import known_model
 from meshinfer.api.parameters.request_fields import Int, Tolerant, allows_storing, without_nulls
 from meshinfer.api.security.client_keys import client_key_id
-from meshinfer.base.errors import MeshinferError, NoRoom, NotFound, PeerLost, QueueFull, Refused
+from meshinfer.base.errors import Forbidden, MeshinferError, NoRoom, NotFound, PeerLost, QueueFull, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.serving.detached.journal import Value
 from meshinfer.serving.detached.ownership import DataRights

@@ -123,7 +123,7 @@ export function Chat({ id }) {
         <${ChatOptions} options=${options} onChange=${setOptions} hasMessages=${messages.length > 0} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
-      ${options.isPrivate && html`<div><p class="notice privacy" role="note"><${Icon} name="lock" /><span><strong>Private chat.</strong> It is not stored, and ends when you close or reload the page.</span></p></div>`}
+      ${options.isPrivate && html`<div><p class="notice privacy" role="note"><${Icon} name="lock" /><span><strong>Private chat.</strong> Not stored, and gone after a reload.</span></p></div>`}
       ${exporting.failure && html`<div><${Problem} ...${exporting.failure} /></div>`}
       ${lacksSpace(conversation) && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Export it", act: toExport }} /></div>`}
       ${!isNew && !stored && html`<div><p class="notice" role="status">This chat was deleted, or was private. Your next message begins a new one.</p></div>`}

@@ -8,6 +8,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import httpx
 import pytest
@@ -16,6 +17,7 @@ import trio
 from meshinfer.api.batches import job
 from meshinfer.api.security.access import ACCESS
 from meshinfer.base.ids import handle_of
+from meshinfer.system.network.peer_account import PeerAccount
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.batches.test_batches import line
 from tests.api.openai.test_background import room
@@ -140,6 +142,14 @@ class Caller:
         return {(await self.ask(route, named, params=_query(route))).status_code for route, named in cases}
 
 
+class OtherAccount(Caller):
+    """A local account without a valid key. test_accounts.py has real ones."""
+
+    async def ask(self, route: str, named: str = "", body: Any = None, **options: Any) -> httpx.Response:
+        with patch("meshinfer.api.http.server.peer_account", return_value=PeerAccount("1001")):
+            return await super().ask(route, named, body, **options)
+
+
 def _query(route: str) -> dict[str, bool]:
     return {"stream": True} if route.startswith("GET /v1/chat") else {}
 
@@ -184,6 +194,7 @@ async def test_each_caller_has_its_rights_on_each_route(
         ann, bob = [(await here.http("POST", "/keys", json={"name": name})).json()["key"] for name in ("ann", "bob")]
         owner, other_owner = Caller("owner", here), Caller("other owner", there)
         callers = [owner, other_owner, Caller("ann", here, ann), Caller("ann", there, ann), Caller("bob", there, bob)]
+        callers.append(OtherAccount("other account", here, "unused"))
         sender = next(each for each in callers if each.name == sender_name)
         ids = await sender.store()
         handles, others = handles_of(ids), [each for each in callers if each.name != sender_name]
