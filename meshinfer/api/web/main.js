@@ -2,7 +2,6 @@
 // Each panel is a module with one component. To add a panel, register its component in PANELS.
 
 import { Chat } from "./chat.js";
-import { Connect } from "./connect.js";
 import { Connection } from "./connection.js";
 import { bytes, count } from "./format.js";
 import { html, render, useEffect, useRef, useState } from "./html.js";
@@ -16,7 +15,7 @@ const PANELS = {
   models: { label: "Models", panel: later(import("./models.js"), "Models") },
   mesh: { label: "Mesh", panel: later(import("./mesh.js"), "Mesh") },
   activity: { label: "Activity", panel: later(import("./activity.js"), "Activity") },
-  connect: { label: "Connect", panel: Connect, forClients: true },
+  connect: { label: "Connect", panel: later(import("./connect.js"), "Connect"), forClients: true },
 };
 
 /** Wrap a lazily imported panel, so that the first render does not wait for its module. */
