@@ -26,6 +26,8 @@ _CODE_PAGES = {
 """The candidates, with their names for users. Each further one makes short texts more ambiguous."""
 _SAMPLE_BYTES = 16 * 1024
 """How much text chardet gets. Its statistics use no more."""
+_SURE_CONFIDENCE = 0.1
+"""For short texts, a third of right guesses and nine in ten wrong ones have a lower confidence."""
 _BLOCK_BYTES = 8192
 _LONG_ASCII = re.compile(rb"([\x01-\x7f]{20})(?:[\x01-\x7f]{4})+([\x01-\x7f]{20})")
 """Matches ASCII far from other letters. It is cut in multiples of four bytes, so that UTF-16 stays aligned."""
@@ -34,8 +36,8 @@ _LONG_ASCII = re.compile(rb"([\x01-\x7f]{20})(?:[\x01-\x7f]{4})+([\x01-\x7f]{20}
 @dataclass(frozen=True, slots=True)
 class DetectedEncoding:
     codec: str
-    confidence: float
-    """chardet's score, from 0 to 1. For short texts, a third of right guesses and nine in ten wrong ones are below 0.1."""
+    is_unsure: bool
+    """Whether it is a guess that a person should check before much work rests on it."""
     sample: str
     """The decoded text on which the choice rests. A user can judge a guess by it."""
 
@@ -52,7 +54,14 @@ def detect_encoding(file: BinaryIO) -> DetectedEncoding:
     sample, candidates = _sample(file), (*_UNICODE, *_CODE_PAGES)
     found = chardet.detect(sample, max_bytes=_SAMPLE_BYTES, include_encodings=candidates, compat_names=False)
     codec = "utf-8-sig" if found["encoding"] in (None, "ascii", "utf-8") else found["encoding"]
-    return DetectedEncoding(codec, found["confidence"], sample.decode(codec, errors="replace"))
+    is_unsure = codec in _CODE_PAGES and (found["confidence"] < _SURE_CONFIDENCE or _is_mostly_utf8(sample))
+    return DetectedEncoding(codec, is_unsure, sample.decode(codec, errors="replace"))
+
+
+def _is_mostly_utf8(sample: bytes) -> bool:
+    """UTF-8 with a stray byte is taken for a code page, and in 4 % of such files with enough confidence."""
+    valid = sample.decode(errors="ignore")
+    return len(valid) - len(valid.encode("ascii", "ignore")) >= len(sample) - len(valid.encode())
 
 
 def _sample(file: BinaryIO) -> bytes:
@@ -64,7 +73,8 @@ def _sample(file: BinaryIO) -> bytes:
     while len(sample) < _SAMPLE_BYTES and (block := file.read(_BLOCK_BYTES) + file.readline(_SAMPLE_BYTES)):
         if not block.isascii() or b"\0" in block:
             sample += _LONG_ASCII.sub(rb"\1\2", block)
-    return sample
+    # chardet would ignore the byte order mark because of a single invalid byte after it.
+    return codecs.BOM_UTF8 if sample.startswith(codecs.BOM_UTF8) else sample
 
 
 def decode_text(content: bytes) -> str:

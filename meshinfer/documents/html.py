@@ -50,11 +50,16 @@ _SMALL, _SHIFT = re.compile(r"0?\.[4-8]\d*em|[4-8]\d%|smaller"), re.compile(r"(-
 _LIST_TYPES = {"lower-(alpha|latin)": "a", "upper-(alpha|latin)": "A", "lower-roman": "i", "upper-roman": "I"}
 
 
-def read_html(file: bytes, name: str, linked: Callable[[str], str] = lambda _: "") -> Extracted:
+def read_html(file: bytes, name: str) -> Extracted:
+    notices = [f"The model sees the text of {name}, without its markup and pictures. To send the source, name it .txt."]
+    text = html_text(file, name, notices)
+    return Extracted(text, notices=tuple(notices))
+
+
+def html_text(file: bytes, name: str, notices: list[str], linked: Callable[[str], str] = lambda _: "") -> str:
     """Convert a web page to Markdown. `linked` takes the address of a style sheet, and returns its content."""
-    root, guess = _parsed(file)
-    if root is None:
-        return Extracted("")
+    if (root := _parsed(file, name, notices)) is None:
+        return ""
     _simplify(root, linked, _KEPT)
 
     def book() -> bytes:
@@ -64,15 +69,13 @@ def read_html(file: bytes, name: str, linked: Callable[[str], str] = lambda _: "
                 archive.writestr(path, content)
         return out.getvalue()
 
-    text = ""
-    if "".join(root.xpath("//body//text()")).strip():
-        _recover([root], lambda: raw_markdown(book(), name, "epub"))
-        text = finished(converted(book(), name, "epub")[0])
-    notice = f"The model sees the text of {name}, without its markup and pictures. To send the source, name it .txt."
-    return Extracted(text, notices=(notice, *[guess_notice(name, guess)] * bool(guess)))
+    if not "".join(root.xpath("//body//text()")).strip():
+        return ""
+    _recover([root], lambda: raw_markdown(book(), name, "epub"))
+    return finished(converted(book(), name, "epub")[0])
 
 
-def with_simple_chapters(package: OfficePackage) -> bytes:
+def with_simple_chapters(package: OfficePackage, notices: list[str]) -> bytes:
     """Rewrite an EPUB so that anydoc converts all the visible text of its chapters."""
     roots: list[Element] = []
     for index in (each.get("full-path", "") for each in package.root("META-INF/container.xml").iter("{*}rootfile")):
@@ -81,7 +84,7 @@ def with_simple_chapters(package: OfficePackage) -> bytes:
         for item in listing.iter("{*}item"):
             path = resolved(index, item.get("href", ""))
             is_chapter = item.get("id") in chapters and "html" in item.get("media-type", "html")
-            if is_chapter and (root := _parsed(package.read(path))[0]) is not None:
+            if is_chapter and (root := _parsed(package.read(path), package.name, notices)) is not None:
 
                 def linked(target: str, path: str = path) -> str:
                     return package.read(resolved(path, target)).decode(errors="replace")
@@ -92,15 +95,16 @@ def with_simple_chapters(package: OfficePackage) -> bytes:
     return package.saved()
 
 
-def _parsed(file: bytes) -> tuple[Element | None, str]:
-    """Parse a page. Returns its root, or None if it is empty, and its encoding if that had to be guessed."""
+def _parsed(file: bytes, name: str, notices: list[str]) -> Element | None:
+    """The root of a page, or None if it is empty. A guessed encoding is added to `notices`."""
     declared = found[1].decode().lower() if (found := _CHARSET.search(file, 0, 4096)) else ""
     # Browsers read Latin-1 as Windows-1252.
     source, guess = decode_with_guess(file, "cp1252" if declared == "iso-8859-1" else declared)
+    notices += [guess_notice(name, guess)] * bool(guess)
     source = _SELF_CLOSED.sub(r"<\1\2></\1>", _CONTROLS.sub(" ", source))
     source = re.sub(r"(?i)</(body|html)\s*>", "", source)  # browsers also show the content after these closing tags
     parser = etree.HTMLParser(encoding="utf-8", remove_comments=True, remove_pis=True, no_network=True, huge_tree=True)
-    return etree.fromstring(source.encode(), parser) if source.strip() else None, guess
+    return etree.fromstring(source.encode(), parser) if source.strip() else None
 
 
 def _recover(roots: list[Element], convert: Callable[[], str]) -> None:

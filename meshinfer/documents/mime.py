@@ -15,15 +15,18 @@ from typing import Any, cast
 
 from meshinfer.base.decoding import decode_with_guess, guess_notice, narrowed
 from meshinfer.documents.document import Extracted
-from meshinfer.documents.html import read_html
+from meshinfer.documents.html import html_text
 from meshinfer.documents.mail import HEADERS, SavedMail
 
 # All headers are read as plain text, because the parsers for addresses and dates drop or reject what is malformed.
 _POLICY = email.policy.default.clone(header_factory=HeaderRegistry(use_default_map=False))
-_SEPARATOR = re.compile(rb"(?:\A|\r?\n)From \S* ?[^\r\n]*\d\d:\d\d[^\r\n]*\r?\n(?=[!-9;-~]+:)|\AFrom -?\s*\n")
-"""The line before each message of an mbox file.
+_SEPARATOR = re.compile(
+    rb"\AFrom .*\n|\r?\nFrom (?:(?=.*\d\d:\d\d).*|\S*+[ \r]*+)\n"
+    rb"(?=(?:[!-9;-~]+:.*\n|[ \t].*\n)*?(?i:from|to|date|subject|received|message-id|content-type):)"
+)
+"""The line before each message of an mbox file. It has a time, or at most one word.
 
-Requiring a time in it and a header after it excludes ordinary sentences that start with `From`.
+That and the headers after it exclude ordinary sentences that start with `From`.
 """
 _ESCAPED_FROM = re.compile(rb"^>(>*From )", re.MULTILINE)
 _APPLE_LENGTH = re.compile(rb"(\d+) *\n")
@@ -74,15 +77,15 @@ def read_saved_page(file: bytes, name: str) -> Extracted:
         found = (content for address, content in others.items() if address.endswith(target.lstrip("./")))
         return next(found, b"").decode(errors="replace") if target else ""
 
-    texts = (read_html(_as_utf8(page, charset), name, linked).text for page, charset in pages)
-    notice = f"The model sees the text of {name}, without its markup and pictures."
-    return Extracted("\n\n".join(text.strip("\n") for text in texts if text.strip()), notices=(notice,))
+    notices = [f"The model sees the text of {name}, without its markup and pictures."]
+    texts = [html_text(_as_utf8(page, charset), name, notices, linked) for page, charset in pages]
+    return Extracted("\n\n".join(text.strip("\n") for text in texts if text.strip()), notices=tuple(notices))
 
 
 def body_text(content: bytes, charset: str | None, name: str, notices: list[str], *, is_html: bool) -> str:
     """Decode the body of a message. If its declared `charset` is missing or wrong, a notice names the guess."""
     if is_html:
-        return read_html(_as_utf8(content, charset), name).text
+        return html_text(_as_utf8(content, charset), name, notices)
     text, guess = _decoded(content, charset)
     notices += [guess_notice(name, guess)] * bool(guess)
     return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
@@ -117,16 +120,17 @@ def _content(part: Message) -> bytes:
 
 
 def _mail(message: Message, name: str) -> SavedMail:
-    mail = SavedMail(
-        {each: ", ".join(_header(raw) for key, raw in message.raw_items() if key.title() == each) for each in HEADERS}
-    )
+    mail = SavedMail({})
+    for each in HEADERS:
+        values = (_header(raw, name, mail.notices) for key, raw in message.raw_items() if key.title() == each)
+        mail.headers[each] = ", ".join(values)
     _add_part(mail, message, name)
     return mail
 
 
-def _header(raw: str) -> str:
+def _header(raw: str, name: str, notices: list[str]) -> str:
     """Decode a header's encoded words, and the bytes that older programs wrote without declaring their encoding."""
-    text = _decoded(raw.encode(errors="surrogateescape"), "utf-8")[0]
+    text = body_text(raw.encode(errors="surrogateescape"), "utf-8", name, notices, is_html=False)
     return str(_POLICY.header_factory("subject", " ".join(text.split())))
 
 
@@ -157,6 +161,10 @@ def _add_part(mail: SavedMail, part: Message, name: str) -> None:
     elif subtype not in _SIGNATURES:
         content = _as_utf8(_content(part), part.get_content_charset()) if kind == "text" else _content(part)
         mail.attachments.append((filename or "page.html" * (subtype == "html"), content))
+    # Mail programs hide this text, but it may be a mailbox's next message, or a footer that a server has added.
+    if rest := (part.epilogue or "").encode(errors="surrogateescape").strip():
+        mail.bodies.append(body_text(rest, None, name, mail.notices, is_html=False))
+        mail.notices.append(f"{name} has text after the end of a message. The model gets it as it is stored.")
 
 
 def _is_body(part: Message) -> bool:

@@ -6,7 +6,7 @@ import json
 import re
 from typing import Any
 
-from meshinfer.base.decoding import decode_text
+from meshinfer.base.decoding import decode_with_guess, guess_notice
 from meshinfer.documents.document import Extracted, fenced
 from meshinfer.documents.html import read_html
 
@@ -20,8 +20,9 @@ def read_notebook(file: bytes, name: str) -> Extracted | None:
 
     None if the file is not a valid notebook, as with merge conflict markers in it.
     """
+    content, guess = decode_with_guess(file)
     try:
-        book = json.loads(decode_text(file))
+        book = json.loads(content)
         cells = book["cells"] if "cells" in book else [each for sheet in book["worksheets"] for each in sheet["cells"]]
     except (ValueError, LookupError, TypeError):
         return None
@@ -43,6 +44,7 @@ def read_notebook(file: bytes, name: str) -> Extracted | None:
         text.append("\n".join([f"[cell {number}]", source, *shown]))
         size += len(text[-1]) + 2
     notices = (f"The model does not see {pictures} picture{'s' * (pictures > 1)} in {name}.",) * bool(pictures)
+    notices += (guess_notice(name, guess),) * bool(guess)
     return Extracted("\n\n".join(text), notices=notices, sections=tuple(sections))
 
 

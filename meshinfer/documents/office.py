@@ -16,7 +16,6 @@ from functools import partial
 
 import anydoc
 
-from meshinfer.base.decoding import decode_text
 from meshinfer.base.errors import BadInput
 from meshinfer.documents.conversion import anydoc_format, converted, raw_markdown
 from meshinfer.documents.document import (
@@ -28,9 +27,9 @@ from meshinfer.documents.document import (
 )
 from meshinfer.documents.excel import excel_sheets
 from meshinfer.documents.formats import format_of
-from meshinfer.documents.html import read_html, with_simple_chapters
+from meshinfer.documents.html import with_simple_chapters
 from meshinfer.documents.marks import finished, finished_slides
-from meshinfer.documents.mime import read_saved_page
+from meshinfer.documents.mime import body_text, read_saved_page
 from meshinfer.documents.office_package import OfficePackage
 from meshinfer.documents.office_parts import left_out, main_part, with_signs, with_skipped_content
 from meshinfer.documents.old_excel import read_old_excel
@@ -119,7 +118,8 @@ def _read(file: bytes, name: str, kind: str, depth: int) -> Extracted:
         return replace(found, text=_ESCAPED_LABEL.sub(r"\1", found.text))
     package = OfficePackage(file, name)
     if kind == "epub":
-        return _converted(with_simple_chapters(package), name, [])
+        guesses: list[str] = []
+        return _converted(with_simple_chapters(package, guesses), name, guesses)
     if kind in ("xlsx", "ods"):
         return _workbook(file, package, name, kind)
     file, further, notices = with_skipped_content(package, partial(_inserted, depth=depth + 1))
@@ -191,7 +191,9 @@ def _inserted(file: bytes, path: str, depth: int) -> Extracted:
             return Extracted(text)
         if not file or kind not in ("html", "text"):
             raise damaged(path)
-        return Extracted(decode_text(file) if path.lower().endswith(".txt") else read_html(file, path).text)
+        guesses: list[str] = []
+        text = body_text(file, None, path, guesses, is_html=not path.lower().endswith(".txt"))
+        return Extracted(text, notices=tuple(guesses))
     except (BadInput, zipfile.BadZipFile) as error:
         raise ValueError(path) from error
 

@@ -64,7 +64,7 @@ def read(file: bytes | str, name: str, *, with_pictures: bool, pages: str = "") 
         if labels:
             raise BadInput(f"{name} has only pictures or scanned pages", do="choose a model with vision")
         raise BadInput(f"{name} has no text", do="check that it is the right file")
-    notices = [*found.notices]
+    notices = [*dict.fromkeys(found.notices)]
     if len(notices) > _MOST_NOTICES:
         notices[_MOST_NOTICES - 1 :] = [f"{name} has {len(notices) - _MOST_NOTICES + 1} more notices of these kinds."]
     if missing := labels[len(shown) :]:

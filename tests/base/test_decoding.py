@@ -48,13 +48,22 @@ def test_a_sample_may_end_within_a_character(codec: str):
     assert decode_with_guess(text.encode(codec)) == (text, "")
 
 
-def test_more_text_gives_more_confidence():
+def test_only_a_guess_from_little_text_is_unsure():
     texts = ("Größe", "Очень хороший товар, доставка была быстрой")
     little, more = (
         detect_encoding(io.BytesIO(text.encode(codec))) for text, codec in zip(texts, ("cp1252", "cp1251"), strict=True)
     )
     assert (little.is_guess, more.is_guess) == (True, True)
-    assert little.confidence < 0.1 < more.confidence
+    assert (little.is_unsure, more.is_unsure) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "text", ["Größe passt nicht", "Очень хороший товар", "la opción no es válida, número inválido"]
+)
+def test_a_stray_byte_in_utf8_is_never_a_sure_code_page(text: str):
+    content = f"{text}\n".encode() * 5 + b"caf\xe9\n"
+    assert detect_encoding(io.BytesIO(content)).is_unsure
+    assert decode_with_guess(b"\xef\xbb\xbf" + content) == (f"{text}\n" * 5 + "caf\ufffd\n", "UTF-8")
 
 
 def test_a_declared_code_page_replaces_a_guess_but_not_utf8():

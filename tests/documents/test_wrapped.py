@@ -84,6 +84,31 @@ def test_a_mailbox_has_numbered_messages_that_can_be_chosen(tmp_path: Path):
     assert read(file, "in.mbox", pages="3").text == f"[message 3]\n{HEAD}\n\nThree"
 
 
+@pytest.mark.parametrize("line", [b"From ", b"From -", b"From shop@example.org", b"From an old program"])
+def test_a_mailbox_loses_no_message_whatever_separates_them(line: bytes):
+    texts, box = ("Desks", "Chairs", "From 10:00 on\nRoom: 5"), b""
+    for text in texts:
+        (made := mail(text)).make_mixed()
+        box += line + b"\n" + made.as_bytes() + b"\n"
+    found = read(box.replace(b"\n", b"\r\n"), "in.mbox")
+    assert all(text in found.text for text in texts)
+    is_known = b"old" not in line
+    assert ("[message 3]" in found.text, "after the end of a message" in str(found.notices)) == (is_known, not is_known)
+
+
+@pytest.mark.parametrize(
+    ("name", "form"),
+    [
+        ("a.eml", b"Subject: %s\n\n"),
+        ("a.eml", b"Content-Type: text/html; charset=utf-8\n\n<p>%s"),
+        ("a.mhtml", b"Content-Type: text/html; charset=utf-8\n\n<p>%s"),
+        ("a.ipynb", b'{"cells": [{"source": "%s"}]}'),
+    ],
+)
+def test_utf8_with_a_stray_byte_gets_a_notice(name: str, form: bytes):
+    assert "was guessed" in read(form % ("Größe ".encode() + b"caf\xe9 offen"), name).notices[-1]
+
+
 def test_outlook_s_message_has_its_recipients_and_attachments():
     inner = {"0037001F": "Earlier", "001A001F": "IPM.Note", "1000001E": b"Twelve desks."}
     message = {
