@@ -53,6 +53,10 @@ SENTENCES = (
 )
 ARABIC_ROWS = (("الاسم", "المبلغ", "التاريخ"), ("أحمد علي", "120", "2026-05-03"), ("ليلى", "", "2026-05-04"))
 VERTICAL = "吾輩は猫である。名前はまだ無い。どこで生れたかとんと見当がつかぬ。"
+SIDES = (
+    (("Topic", "Count"), ("Rent", "12"), ("Pets", "7"), ("Noise", "31")),
+    (("Town", "Flats"), ("Bonn", "40"), ("Kiel", "9"), ("Ulm", "15")),
+)
 PAGES = {
     "borderless": PARAGRAPHS[0] + html_table(ROWS, "cellpadding=6") + PARAGRAPHS[1],
     "ruled": html_table(ROWS, "border=1 width=100%") + "<ul><li>first item<li>second item</ul>",
@@ -66,6 +70,7 @@ PAGES = {
     "invoice": "<div style='display: flex; justify-content: space-between'><p>Bill to<br>Anna<p>Ship to<br>Ben</div>"
     "<table width=100% border=1><tr><th>Item<th>Hours<th>Price<tr><td>Repair<br>On site<td>2<td>80.00"
     "<tr><td>Travel<td>1<td><s>99.00</s> 79.00</table>",
+    "side by side": f"<div style='display: flex; gap: 20px'>{''.join(map(html_table, SIDES, ['cellpadding=6', 'cellpadding=9']))}</div>",
     "chart": PARAGRAPHS[0] + "<svg width=500 height=200><rect x=20 y=20 width=90 height=160 /></svg>",
     "powers": "<p>It has 10<sup>6</sup> parts of H<sub>2</sub>O on the 1<sup>st</sup>.</p>",
     "struck powers": "<p>It had <s>10<sup>6</sup></s> parts of <s>H<sub>2</sub>O</s> on the <s>1<sup>st</sup></s>.</p>",
@@ -118,6 +123,53 @@ def test_a_power_does_not_change_its_number():
 
 def test_a_struck_word_of_several_pieces_has_one_pair_of_marks():
     assert by_chromium("struck powers") == "It had ~~10^6~~ parts of ~~H2O~~ on the ~~1st~~."
+
+
+RENT = at(72, 500, "The rent:") + at(72, 470, "900 euros") + "0.6 w "
+STRUCK = RENT + "72 473.5 m 125 473.5 l S"
+
+
+def embedded(content: str) -> bytes:
+    """A page that shows `content` as a form XObject, moved by the page and scaled by the form."""
+    font = "/Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica>>>>"
+    form = f"/Subtype/Form/BBox[0 0 595 842]/Matrix[.5 0 0 .5 9 0]/Resources<<{font}>>/Length {len(content)}"
+    file = pdf("1 0 0 1 30 70 cm /X Do", objects=[f"<<{form}>>\nstream\n{content}\nendstream"])
+    return file.replace(b"842]/Resources<<", b"842]/Resources<</XObject<</X 3 0 R>>")
+
+
+STRIKES = {
+    "rotated": pdf(f"0 1 -1 0 595 0 cm {STRUCK}", on_page="/Rotate 90"),
+    "slanted": pdf(f".866 .5 -.5 .866 300 0 cm {RENT} 72 473 53 .7 re f"),
+    "embedded": embedded(STRUCK),
+    "two sizes": pdf("BT 72 470 Td /F 10 Tf (900 ) Tj /F 22 Tf (euros) Tj ET 72 476.4 m 146 476.4 l S"),
+    "one path": pdf(RENT + "72 100 m 125 100 l 72 473.5 m 125 473.5 l S"),
+    "many paths": pdf("9 9 m 99 9 l S " * 3001 + STRUCK),
+}
+
+
+@pytest.mark.parametrize("name", STRIKES)
+def test_a_strike_is_marked_wherever_it_stands(name: str):
+    found = read(STRIKES[name], "a.pdf", with_pictures=False)
+    assert (found.text.splitlines()[-1], found.notices) == ("~~900~~ ~~euros~~", ())
+
+
+@pytest.mark.parametrize(
+    ("drawn", "is_named"),
+    [("20 473.5 m 500 473.5 l S", True), ("72 468 m 125 468 l S", False), (".8 G 12 w 72 474 m 125 474 l S", False)],
+    ids=["long line", "underline", "bar"],
+)
+def test_another_line_through_text_is_named(drawn: str, is_named: bool):
+    found = read(pdf(RENT + drawn), "a.pdf", with_pictures=False)
+    assert ("~~" in found.text, "crosses text on page 1" in str(found.notices)) == (False, is_named)
+
+
+def test_tables_side_by_side_are_separated_or_named():
+    assert rows_in(by_chromium("side by side")) == (*SIDES[0], *SIDES[1])
+    rows = (("Topic", "Count", "Town", "Count"), ("Rent", "12", "Bonn", "40"), ("Pets", "7", "Kiel", "9"))
+    across = "".join(
+        at(50 + 90 * x, 700 - 14 * y, cell) for y, cells in enumerate(rows) for x, cell in enumerate(cells)
+    )
+    assert "side by side on page 1" in read(pdf(across), "a.pdf", with_pictures=False).notices[0]
 
 
 def test_an_invoice_keeps_its_items_under_their_headers():

@@ -2,7 +2,7 @@
 
 A gutter is a vertical strip that stays empty over several rows. Tables have gutters too, and must be read row by row.
 Two signs tell them apart: the content stream has one column of text after the other, and its sentences run on from
-line to line.
+line to line. Tables that stand side by side are regions too, if the content stream has one after the other.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, groupby, pairwise
 from statistics import median
 
-from meshinfer.documents.pdf.words import CJK, Row, Word, right_edge, rows_of
+from meshinfer.documents.pdf.words import CJK, Row, Word, gap_ems, right_edge, rows_of
 
 _GUTTER_EMS = 0.7
 """The narrowest gutter. LaTeX's has 0.83 at 12 points."""
@@ -104,7 +104,7 @@ def _are_columns(first: Sequence[Word], second: Sequence[Word]) -> bool:
     if not (first and second):
         return False
     sides = rows_of(first), rows_of(second)
-    if all(map(_is_prose, sides)):
+    if all(map(_is_prose, sides)) or _are_tables(*sides):
         return True
     early, late = sorted((sorted(word.order for word in side) for side in (first, second)), key=median)
     if early[len(early) * 9 // 10] > late[len(late) // 10]:  # a tenth may be headers and footers
@@ -116,6 +116,24 @@ def _are_columns(first: Sequence[Word], second: Sequence[Word]) -> bool:
     if any(len(side) >= max(_LONG_ROWS, 3 * shorter) and _is_prose(side) for side in sides):
         return True  # notes in the margin
     return any(map(_is_prose, sides)) and all(_terms_per_row(side) >= 3 for side in sides)
+
+
+def _are_tables(*sides: Sequence[Row]) -> bool:
+    """Whether each side is a table that is written row by row, and is complete before the other begins."""
+    spans: list[tuple[int, int]] = []
+    for rows in sides:
+        orders = sorted(word.order for word in chain(*rows))
+        following = dict(pairwise(orders))
+        with_cells = [
+            row
+            for row in rows
+            if any(following.get(a.order) == b.order and gap_ems(a, b) > _GUTTER_EMS for a, b in pairwise(row))
+        ]
+        if len(with_cells) < max(2, len(rows) / 2):
+            return False
+        spans.append((min(word.order for word in chain(*with_cells)), max(word.order for word in chain(*with_cells))))
+    early, late = sorted(spans)
+    return early[1] < late[0]
 
 
 def _terms_per_row(rows: Sequence[Row]) -> float:

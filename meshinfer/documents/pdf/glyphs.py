@@ -14,12 +14,13 @@ import numpy as np
 import pypdfium2.raw as pdfium
 from numpy.typing import NDArray
 
-from meshinfer.documents.pdf.graphics import Box, address_of, clusters_of
+from meshinfer.documents.pdf.graphics import Box, Rule, address_of, clusters_of
 from meshinfer.documents.pdf.right_to_left import RIGHT_TO_LEFT, joined_glyphs
 from meshinfer.documents.pdf.words import CJK, Word, gap_ems
 from meshinfer.documents.symbols import PRIVATE, symbol_of
 
 _Numbers = NDArray[np.float64]
+_Flags = NDArray[np.bool_]
 _GAP_EMS = 0.5
 """A gap of this width ends a word even without a space. Letter spacing in headings is narrower."""
 _STEP_DEGREES = 15
@@ -38,15 +39,16 @@ def turned(x: Any, y: Any, radians: Any) -> tuple[Any, Any]:
     return x * cosine + y * sine, x * sine - y * cosine
 
 
-def words_of(page: Any, text_page: Any, rules: Sequence[Box]) -> dict[int, list[Word]]:
+def words_of(page: Any, text_page: Any, rules: Sequence[Rule]) -> tuple[dict[int, list[Word]], bool]:
     """The words in the visible area of a page. Those that one of the `rules` strikes out stand between `~~`.
 
     Returns:
         The words for each direction of text, in degrees anticlockwise. The direction with the most text is first.
+        Also whether a rule crosses text that is not marked, and may be struck out.
     """
     count = pdfium.FPDFText_CountChars(text_page)
     if count <= 0:
-        return {}
+        return {}, False
     calls = _Calls(address_of(text_page.raw), count)
     codes = np.array(calls.values(pdfium.FPDFText_GetUnicode, ctypes.c_uint), "<u4").clip(max=0x10FFFF)
     is_blank = np.isin(codes, _BLANKS)
@@ -85,14 +87,17 @@ def words_of(page: Any, text_page: Any, rules: Sequence[Box]) -> dict[int, list[
     # PDFium orders right-to-left glyphs erratically, so each is placed on its own.
     is_alone = _matches(RIGHT_TO_LEFT, text)
     continues = is_ink[1:] & is_ink[:-1] & ~is_alone[1:] & ~is_alone[:-1] & (degrees[1:] == degrees[:-1])
-    is_struck = _is_struck(rules, left, right, y, sizes, is_ink & (degrees == 0))
+    is_struck, is_crossed = np.zeros((2, count), bool)
+    for direction in np.unique(degrees[is_ink]) if rules else ():
+        at = np.flatnonzero(is_ink & (degrees == direction))
+        is_struck[at], is_crossed[at] = _strikes(rules, direction, left[at], right[at], baseline[at], sizes[at])
     continues &= is_struck[1:] == is_struck[:-1]
     is_next = (np.abs(np.diff(baseline)) < 0.15 * sizes[1:]) & (np.diff(left) > -0.8 * sizes[1:])
     continues &= (is_next & (left[1:] - right[:-1] < _GAP_EMS * sizes[1:])) | is_mark[1:] | (is_mark[:-1] & is_next)
     firsts = np.flatnonzero(is_ink & np.insert(~continues, 0, True))
     lasts = np.flatnonzero(is_ink & np.append(~continues, True))
     if not firsts.size:
-        return {}
+        return {}, False
     columns = (
         left[firsts],
         np.maximum.reduceat(np.where(is_ink, right, -np.inf), firsts),
@@ -108,14 +113,15 @@ def words_of(page: Any, text_page: Any, rules: Sequence[Box]) -> dict[int, list[
         found.setdefault(int(direction), []).append(Word(*place, letters, first))  # pyright: ignore[reportCallIssue]
     found = {direction: _with_scripts_in_line(words) for direction, words in found.items()}
     if (is_marked := is_struck & ~is_alone).any():
-        found[0] = _with_strikes(found[0], is_marked)
+        found = {direction: _with_strikes(words, is_marked) for direction, words in found.items()}
     if is_alone.any():
         is_space = is_blank & (right - left > 0.1 * sizes)
         for direction, words in found.items():
             chosen = np.flatnonzero(is_space & (degrees == direction))
             spaces = [Word(left[at], right[at], baseline[at], sizes[at], " ", int(at)) for at in chosen]
             found[direction] = joined_glyphs(words, spaces)
-    return dict(sorted(found.items(), key=lambda each: -sum(len(word.text) for word in each[1])))
+    ordered = sorted(found.items(), key=lambda each: -sum(len(word.text) for word in each[1]))
+    return dict(ordered), bool((is_crossed & ~is_marked).any())
 
 
 def _font_name(text_page: Any, index: int) -> str:
@@ -143,20 +149,31 @@ def _with_whole_clusters(
     return "".join(letters)
 
 
-def _is_struck(
-    rules: Sequence[Box], left: _Numbers, right: _Numbers, y: _Numbers, sizes: _Numbers, is_ink: NDArray[np.bool_]
-) -> NDArray[np.bool_]:
-    """Mark the characters that a rule crosses, if it ends with them. A table's rules are longer."""
-    found = np.zeros(len(left), bool)
-    lowest, highest, middles = y + 0.15 * sizes, y + 0.5 * sizes, (left + right) / 2
-    baselines = np.unique(np.stack((lowest[is_ink], highest[is_ink])), axis=1) if rules else np.zeros((2, 0))
-    for begin, bottom, end, top in rules:
-        height = (bottom + top) / 2
-        if ((baselines[0] < height) & (height < baselines[1])).any():
-            crossed = is_ink & (lowest < height) & (height < highest) & (begin < middles) & (middles < end)
-            if crossed.any() and left[crossed].min() - begin + end - right[crossed].max() < sizes[crossed].max():
-                found |= crossed
-    return found
+def _strikes(
+    rules: Sequence[Rule], degrees: float, left: _Numbers, right: _Numbers, baseline: _Numbers, sizes: _Numbers
+) -> tuple[_Flags, _Flags]:
+    """Which of the characters of one direction are struck out, and which may be.
+
+    A strike runs level through the middle of its text, and ends with it. A longer rule may belong to a table or a chart.
+    """
+    is_struck, is_crossed = np.zeros((2, len(left)), bool)
+    ends = np.array(rules).T
+    x, y = turned(ends[::2], ends[1::2], np.radians(degrees))
+    lines = np.stack((x.min(axis=0), x.max(axis=0), y.mean(axis=0), np.ptp(y, axis=0)), axis=1)
+    tops, bottoms = np.unique(np.stack((baseline - 0.6 * sizes, baseline - 0.15 * sizes)), axis=1)
+    middles = left + np.minimum(right - left, 0.6 * sizes) / 2  # slanted characters are assumed to be square
+    for begin, end, height, slant in lines[lines[:, 1] - lines[:, 0] > np.maximum(lines[:, 3], 2.5)].tolist():
+        if not ((tops < height) & (height < bottoms)).any():
+            continue
+        rise, is_along = (baseline - height) / sizes, (begin < middles) & (middles < end)
+        touched = is_along & (rise > 0.15) & (rise < 0.6) & (slant < 1.5 * sizes)
+        is_crossed |= touched & (touched.sum() > 1)  # one character may be part of a formula, or a chart's marker
+        if (hit := touched & (rise < 0.5)).any():
+            # With several font sizes, the strike's height suits only one of them.
+            hit |= is_along & (np.abs(baseline - baseline[hit.argmax()]) < 0.1 * sizes)
+            if abs(left[hit].min() - begin) + abs(end - right[hit].max()) < sizes[hit].max():
+                is_struck |= hit
+    return is_struck, is_crossed
 
 
 def _with_strikes(words: list[Word], is_struck: NDArray[np.bool_]) -> list[Word]:

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 import pypdfium2.raw as pdfium
+from pypdfium2 import PdfMatrix
 
 Box = tuple[float, float, float, float]
 """Left, bottom, right and top, in page coordinates."""
+Rule = tuple[float, float, float, float]
+"""A straight line: x and y of one end, then of the other, in page coordinates."""
+_Point = tuple[float, float]
 
 _MOST_PATHS = 3000
-"""Number of a page's paths that are examined. A map has hundreds of thousands."""
+"""Number of a page's wide paths that are examined. A map has hundreds of thousands."""
+_MOST_SEGMENTS = 20_000
+"""Number of their points that are searched for rules. Each takes about 4 µs."""
+_STRIKE_POINTS = 5.0
+"""A thicker line is a bar behind the text. The strike of a heading of 72 points is thinner."""
 _RULE_POINTS = 2.5
 """Thinner paths are rules."""
 _TICK_BOX_POINTS = (6, 18)
@@ -28,40 +37,41 @@ class Graphics:
     path_count: int = 0
     line_count: int = 0
     """How many of the paths are thin, like the rules of a table."""
-    rules: list[Box] = field(default_factory=list[Box])
-    """Horizontal lines, which may strike text out."""
+    rules: list[Rule] = field(default_factory=list[Rule])
+    """Lines in any direction, which may strike text out."""
     shapes: list[Box] = field(default_factory=list[Box])
     """Visible paths that are not lines."""
+    _segments: int = 0
 
     @classmethod
     def of(cls, page: Any) -> Graphics:
         found = cls()
-        found._add(page.raw, pdfium.FPDFPage_CountObjects, pdfium.FPDFPage_GetObject, None)
+        found._add(page.raw, pdfium.FPDFPage_CountObjects, pdfium.FPDFPage_GetObject, PdfMatrix())
         return found
 
-    def _add(self, holder: Any, count: Callable[..., int], get: Callable[..., Any], scale: float | None) -> None:
-        """Add the objects of the page, or of a form XObject whose matrix multiplies areas by `scale`."""
+    def _add(self, holder: Any, count: Callable[..., int], get: Callable[..., Any], to_page: Any) -> None:
+        """Add the objects of the page or of a form XObject. The matrix `to_page` converts their coordinates."""
         for index in range(count(holder)):
             kind = pdfium.FPDFPageObj_GetType(each := get(holder, index))
             if kind == pdfium.FPDF_PAGEOBJ_PATH:
-                self.path_count += 1
-                if scale is None and self.path_count <= _MOST_PATHS:
-                    self._add_path(each)
-            elif kind in (pdfium.FPDF_PAGEOBJ_IMAGE, pdfium.FPDF_PAGEOBJ_FORM):
-                pdfium.FPDFPageObj_GetMatrix(each, matrix := pdfium.FS_MATRIX())
-                area = abs(matrix.a * matrix.d - matrix.b * matrix.c) * (1.0 if scale is None else scale)
-                if kind == pdfium.FPDF_PAGEOBJ_IMAGE:
-                    self.image_area += area  # an image fills the unit square
-                else:
-                    self._add(each, pdfium.FPDFFormObj_CountObjects, pdfium.FPDFFormObj_GetObject, area)
+                self._add_path(each, to_page)
+            elif kind == pdfium.FPDF_PAGEOBJ_IMAGE:
+                self.image_area += _area_scale(_matrix(each, to_page))  # an image fills the unit square
+            elif kind == pdfium.FPDF_PAGEOBJ_FORM:
+                self._add(each, pdfium.FPDFFormObj_CountObjects, pdfium.FPDFFormObj_GetObject, _matrix(each, to_page))
 
-    def _add_path(self, path: Any) -> None:
-        left, bottom, right, top = box = _bounds(path)
-        self.line_count += min(right - left, top - bottom) < _RULE_POINTS
-        if top - bottom < _RULE_POINTS < right - left:
-            self.rules.append(box)
-        elif min(right - left, top - bottom) >= _TICK_BOX_POINTS[0] and _is_visible(path):
-            self.shapes.append(box)
+    def _add_path(self, path: Any, to_page: Any) -> None:
+        left, bottom, right, top = box = to_page.on_rect(*_bounds(path))
+        self.path_count += 1
+        if (thickness := min(right - left, top - bottom)) < _RULE_POINTS:
+            self.line_count += 1
+            x, y = (left + right) / 2, (bottom + top) / 2
+            self.rules.append((left, y, right, y) if right - left > top - bottom else (x, bottom, x, top))
+        elif self.path_count - self.line_count <= _MOST_PATHS and _is_visible(path):
+            self.shapes += [box] * (thickness >= _TICK_BOX_POINTS[0])
+            if self._segments + (count := pdfium.FPDFPath_CountSegments(path)) <= _MOST_SEGMENTS:
+                self._segments += count
+                self.rules += _rules_in(path, count, _matrix(path, to_page))
 
     def has_drawing(self, points: Sequence[tuple[float, float]]) -> bool:
         """Whether there is a chart, or printed check boxes. A shape around one of the words' `points` is only a frame."""
@@ -70,6 +80,37 @@ class Graphics:
         tick_boxes = sum(width < _TICK_BOX_POINTS[1] and abs(width - height) < 1 for width, height in sizes)
         # Empty cells of a table are shapes too, but they are wider than high.
         return tick_boxes > 1 or sum(width * height for width, height in sizes if height > 30) > _DRAWING_POINTS
+
+
+def _matrix(page_object: Any, to_page: Any) -> Any:
+    pdfium.FPDFPageObj_GetMatrix(page_object, own := pdfium.FS_MATRIX())
+    return PdfMatrix.from_raw(own).multiply(to_page)
+
+
+def _area_scale(matrix: Any) -> float:
+    return abs(matrix.a * matrix.d - matrix.b * matrix.c)
+
+
+def _rules_in(path: Any, count: int, matrix: Any) -> Iterator[Rule]:
+    """The lines and thin rectangles of a path that is slanted, thick, or has several of them. A curved path has none."""
+    parts: list[list[_Point]] = []
+    x, y, width = ctypes.c_float(), ctypes.c_float(), ctypes.c_float()
+    for index in range(count):
+        kind = pdfium.FPDFPathSegment_GetType(segment := pdfium.FPDFPath_GetPathSegment(path, index))
+        if kind == pdfium.FPDF_SEGMENT_BEZIERTO:
+            return
+        if kind == pdfium.FPDF_SEGMENT_MOVETO or not parts:
+            parts.append([])
+        pdfium.FPDFPathSegment_GetPoint(segment, x, y)
+        parts[-1].append(matrix.on_point(x.value, y.value))
+    pdfium.FPDFPageObj_GetStrokeWidth(path, width)
+    for points in ([*dict.fromkeys(part)] for part in parts):
+        if len(points) == 2 and width.value * math.sqrt(_area_scale(matrix)) < _STRIKE_POINTS:
+            yield (*points[0], *points[1])
+        elif len(points) == 4:
+            a, b, c, d = sorted(points, key=lambda point: math.dist(point, points[0]))
+            if max(math.dist(a, b), math.dist(c, d)) < min(_STRIKE_POINTS, math.dist(a, c) / 4):
+                yield (a[0] + b[0]) / 2, (a[1] + b[1]) / 2, (c[0] + d[0]) / 2, (c[1] + d[1]) / 2
 
 
 def _bounds(page_object: Any) -> Box:

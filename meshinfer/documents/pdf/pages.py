@@ -29,6 +29,7 @@ from meshinfer.documents.pdf.glyphs import turned, words_of
 from meshinfer.documents.pdf.graphics import Graphics
 from meshinfer.documents.pdf.lines import PageWriter
 from meshinfer.documents.pdf.right_to_left import logical
+from meshinfer.documents.pdf.tables import has_repeated_header
 from meshinfer.documents.pdf.words import UNORDERED, Word
 from meshinfer.documents.pictures import PAGE_SIDE, encoded
 
@@ -57,6 +58,8 @@ class _Page:
     text: str
     needs_image: bool = False
     has_pictures: bool = False
+    has_crossed_text: bool = False
+    has_joined_tables: bool = False
 
 
 def read_pdf(file: bytes, name: str) -> Extracted:
@@ -84,6 +87,12 @@ def read_pdf(file: bytes, name: str) -> Extracted:
         "The model does not see the pictures or drawings on {pages} of {name}.": [
             label for label, page in pages.items() if page.has_pictures and not page.needs_image
         ],
+        "A line crosses text on {pages} of {name}. If it strikes that text out, the model does not know.": [
+            label for label, page in pages.items() if page.has_crossed_text
+        ],
+        "Tables may stand side by side on {pages} of {name}, and the model gets them as one. Check their columns.": [
+            label for label, page in pages.items() if page.has_joined_tables
+        ],
     }
     notices = [notice.format(name=name, pages=format_labels(labels)) for notice, labels in findings.items() if labels]
     if pdf.count_attachments():
@@ -110,7 +119,8 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
     try:
         with closing(pdf[index]) as page, closing(page.get_textpage()) as text_page:
             graphics = Graphics.of(page)
-            directions = words_of(page, text_page, graphics.rules) or {page.get_rotation(): []}
+            directions, has_crossed_text = words_of(page, text_page, graphics.rules)
+            directions = directions or {page.get_rotation(): []}
             direction = next(iter(directions))
             entries, comments = _annotations(pdf, page, math.radians(direction), directions[direction])
             directions[direction] += entries
@@ -134,6 +144,8 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
                 text,
                 needs_image,
                 has_pictures or (bool(graphics.shapes) and graphics.has_drawing(_centres(directions))),
+                has_crossed_text,
+                has_repeated_header(text),
             )
     except pypdfium2.PdfiumError:
         return None

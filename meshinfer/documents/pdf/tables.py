@@ -20,7 +20,23 @@ _ALIGNED_POINTS = 1.0
 _WRAP_EMS = 1.8
 """Lines that are further apart are not one wrapped cell. A line spacing of 1.5 gives 1.73."""
 _HEADER_LINES = 5
+_FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
 _NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3})?")
+
+
+def has_repeated_header(text: str) -> bool:
+    """Whether a Markdown table repeats a column's name, as tables do that stand side by side and are read as one.
+
+    Groups of numbers repeat their names too. So it must be the first column, or have a column of words in between.
+    """
+    for found in _FIRST_ROWS.finditer(text):
+        header, cells = (row.split(" | ") for row in found.groups())
+        for at, name in enumerate(header):
+            first = header.index(name)
+            is_apart = at - first > 1 and name[:1].isalpha() and name != header[at - 1]
+            if is_apart and (not first or any(cell[:3].isalpha() for cell in cells[first + 1 : at])):
+                return True
+    return False
 
 
 def span_of(cell: Row) -> Span:
