@@ -46,6 +46,14 @@ def excel_sheets(package: OfficePackage, main: str, name: str, wanted: WantedRow
     return _Workbook(package, main, name).sheets(wanted)
 
 
+def totals_rows(package: OfficePackage, sheet_path: str) -> set[int]:
+    """The indexes of the rows that end a sheet's tables as their totals. Excel allows a table at most one."""
+    tables = (
+        each for each in map(package.root, package.related(sheet_path, "table")) if each.get("totalsRowCount") == "1"
+    )
+    return {int(last[1]) - 1 for each in tables if (last := re.search(r"(\d{1,7})\Z", each.get("ref", "")))}
+
+
 def shown_number(value: float, code: str, *, is_1904: bool) -> str:
     """The number as its format `code` displays it. A number that the format hides is returned as hidden text."""
     text = displayed(value, code, is_1904=is_1904)
@@ -97,6 +105,7 @@ class _Workbook:
                         self._read_row(each, row, sheet)
                     each.clear()
             self._read_attached(path, sheet)
+            sheet.totals_rows = totals_rows(self._package, path)
             yield sheet
 
     def _read_row(self, cells: Element, row: int, sheet: SheetCells) -> None:

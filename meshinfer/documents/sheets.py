@@ -44,8 +44,10 @@ class SheetCells:
     """Whether conditional formatting may strike out cells. Its formulas are not computed."""
     width: int = 0
     """The number of columns in use, including those whose cells display nothing."""
-    uncomputed: str = ""
-    """The first cell whose formula has no stored result, such as `C2`."""
+    uncomputed: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    """The row and the column of each formula without a stored result."""
+    totals_rows: set[int] = field(default_factory=set[int])
+    """The rows that an Excel table declares as its totals."""
     _cells: int = 0
     _characters: int = 0
 
@@ -67,7 +69,8 @@ class SheetCells:
 
     def add_uncomputed(self, row: int, column: int) -> None:
         self.add(row, column, "")
-        self.uncomputed = self.uncomputed or cell_name(row, column)
+        if len(self.uncomputed) < MAX_SHEET_CELLS:
+            self.uncomputed.append((row, column))
 
 
 def all_rows(_sheet_name: str) -> int:

@@ -37,8 +37,9 @@ class WorkbookSheet:
     """The number of columns in use, which is also the index of the first column that can be added."""
     hidden_rows: Annotated[int, between(0, MAX_ROWS)] = 0
     """How many of the rows with content are hidden or filtered out."""
-    uncomputed: Annotated[str, sized(0, 16)] = ""
-    """The first cell whose formula has no stored result, such as `C2`."""
+    uncomputed: Annotated[tuple[tuple[int, int], ...], sized(0, MAX_SHEET_CELLS)] = ()
+    """The row and the column of each formula without a stored result, except in `totals_rows`."""
+    totals_rows: Annotated[tuple[int, ...], sized(0, MAX_ROWS)] = ()
 
 
 def as_rows(sheet: SheetCells) -> WorkbookSheet:
@@ -67,7 +68,9 @@ def as_rows(sheet: SheetCells) -> WorkbookSheet:
         raise excess
     dense = {at: tuple(row.get(column, "") for column in range(max(row) + 1)) for at, row in cells.items()}
     rows = tuple(dense.get(at, ()) for at in range(max(dense, default=-1) + 1))
-    return WorkbookSheet(sheet.name, rows, sheet.width, len(sheet.hidden_rows & cells.keys()), sheet.uncomputed)
+    uncomputed = tuple(each for each in sheet.uncomputed if each[0] not in sheet.totals_rows)
+    hidden = len(sheet.hidden_rows & cells.keys())
+    return WorkbookSheet(sheet.name, rows, sheet.width, hidden, uncomputed, tuple(sorted(sheet.totals_rows)))
 
 
 def too_large_sheet(name: str, excess: str) -> BadInput:

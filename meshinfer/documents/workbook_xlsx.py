@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from copy import deepcopy
 
+from meshinfer.documents.excel import totals_rows
 from meshinfer.documents.office_package import Element, OfficePackage, appended
 from meshinfer.documents.sheets import column_index, column_name
 from meshinfer.documents.workbook import (
@@ -44,9 +45,10 @@ class ExcelWorkbook:
         path, values = self._sheets[name][0], dict(added)
         root = self._package.edited(path)
         columns = range(width, width + max(map(len, values.values())))
-        style = self._text_style()
+        style, totals = self._text_style(), totals_rows(self._package, path)
         for index, row in _rows(root):
-            if index not in values:
+            # The table's definition describes each cell of its totals, and Excel rejects a cell that differs from it.
+            if index not in values or index in totals:
                 continue
             row.attrib.pop("spans", None)
             cells = dict(_cells(row))

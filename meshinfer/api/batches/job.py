@@ -23,6 +23,7 @@ import trio
 
 from meshinfer.api.batches.lines import BatchLine, LineParser, LineSplitter, result_line
 from meshinfer.api.batches.obstacles import CONTEXT_CUT, MESH_TOO_SMALL
+from meshinfer.api.errors import SchemaViolation
 from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.base.backoff import Backoff
 from meshinfer.base.change_signal import ChangeSignal
@@ -135,6 +136,8 @@ class _Setback:
     blocks: bool = False
     """Whether the longer lines of the same model would meet the same obstacle."""
     was_cut: bool = False
+    is_own_fault: bool = False
+    """Whether the line is known to be at fault, so that waiting for the mesh would not help."""
 
 
 @dataclass
@@ -397,7 +400,7 @@ class BatchJob:
             # Stop growing the back-off at its cap, so that later errors still get short pauses after a long block.
             steps += pause < longest
             has_waited = pause == longest and (not setback.lacks_memory or self._is_ready(model_id))
-            tries += setback.is_fault and (self._progress.completed > completed or has_waited)
+            tries += setback.is_fault and (self._progress.completed > completed or has_waited or setback.is_own_fault)
         return None
 
     def _awaited_battery(self, model_id: str) -> str:
@@ -414,6 +417,8 @@ class BatchJob:
             return _Setback("" if reason == "busy" or code == "refused" else cause)
         if code == NoRoom.code and reason == CONTEXT_CUT:
             return _Setback(cause, was_cut=True)
+        if code == SchemaViolation.code:  # another sample may keep the schema
+            return _Setback("", is_fault=True, is_own_fault=True)
         is_away = code == UnknownModel.code and line.model in self._model_ids
         if is_away or (code == NoRoom.code and reason in _BLOCKING_REASONS):
             return _Setback(cause, blocks=True)

@@ -4,10 +4,10 @@ inputs, template, schema             the files, the prompt with its placeholders
 validation                           the other options, and the name of the output
 tables, *_table                      read the rows, and write them again with results
 header, cells                        a table's header, and a response as a cell
-edge_rows                            rows of units or totals
+csv_doubts, edge_rows                signs of wrongly split cells, and rows of units or totals
 folder                               a folder's documents, or several files, as rows
 mesh                                 the agent, its model, and the request that all rows share
-preview                              show what will be sent, and try the first rows
+preview                              show what will be sent, stop at a doubt, and try the first rows
 jobs                                 what this machine remembers until the results are collected
 submission, waiting, results         upload the requests, follow them, and merge the results
 collection                           all that happens after the upload, with its messages

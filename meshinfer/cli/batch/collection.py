@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -17,17 +18,17 @@ from meshinfer.cli.batch.jobs import (
 from meshinfer.cli.batch.mesh import BatchMesh
 from meshinfer.cli.batch.results import BatchSummary, failure_of, renewed, write_result_lines, write_results
 from meshinfer.cli.batch.waiting import counts_of, wait_for
-from meshinfer.cli.options import (
-    home_or_default,
-)
 from meshinfer.cli.output.terminal import err, out, print_json, printable, warn
 
 
-def unfinished_twin(job: TableJob, mesh: BatchMesh) -> TableJob | None:
-    """An earlier job with the same rows and options, unless it was cancelled or has failed."""
-    for earlier in filter(job.repeats, stored_jobs(home_or_default(mesh.home))):
+def unfinished_twin(job: TableJob, home: Path, mesh: Callable[[], BatchMesh]) -> TableJob | None:
+    """An earlier job with the same rows and options, unless it was cancelled or has failed.
+
+    `mesh` may start an agent, so it is called only if there is such a job.
+    """
+    for earlier in filter(job.repeats, stored_jobs(home)):
         with suppress(NotFound):
-            states = {mesh.batches().get(each)["status"] for each in earlier.batch_ids}
+            states = {mesh().batches().get(each)["status"] for each in earlier.batch_ids}
             if states.isdisjoint(("cancelling", "cancelled", "failed")):
                 return earlier
     return None
@@ -87,7 +88,7 @@ def collect_by_id(batch_id: str, mesh: BatchMesh, output: Path, *, as_json: bool
 
 
 def _report(job: TableJob, summary: BatchSummary, *, as_json: bool) -> None:
-    """Print the output's path and the counts. The exit code is 1 if a row has failed."""
+    """Print the output's path and the counts. The exit code is 1 if a row has failed, or is cut unasked."""
     rows, has_changed = "files" if job.is_folder else "rows", job.has_changed()
     if has_changed:
         warn(f"{job.name} has changed since the batch started. The results have its {rows} as they were then.")
@@ -95,7 +96,7 @@ def _report(job: TableJob, summary: BatchSummary, *, as_json: bool) -> None:
         print_json(asdict(summary) | {"input_changed": has_changed})
     else:
         out.print(printable(summary.output), soft_wrap=True)
-    skipped = f" {summary.skipped:,} with empty cells were skipped." if summary.skipped else ""
+    skipped = f" {summary.skipped:,} were skipped." if summary.skipped else ""
     err.print(f"{summary.rows - summary.failed - summary.skipped:,} of {summary.rows:,} {rows} are done.{skipped}")
     if summary.cut:
         warn(f"{summary.cut:,} of them reached the token limit, and are marked in the last column.")
@@ -107,6 +108,7 @@ def _report(job: TableJob, summary: BatchSummary, *, as_json: bool) -> None:
         )
     if summary.failed:
         warn(f"{summary.failed:,} failed, and are marked in the last column. The first: {summary.first_error[:300]}")
+    if summary.failed or summary.too_long or (summary.cut and "max_completion_tokens" not in job.request):
         raise typer.Exit(1)
 
 

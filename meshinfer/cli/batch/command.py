@@ -6,6 +6,7 @@ import json
 import re
 import time
 from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -25,7 +26,7 @@ from meshinfer.cli.batch.jobs import (
     stored_jobs,
 )
 from meshinfer.cli.batch.mesh import BatchMesh, common_request, preface_for, prepared_model
-from meshinfer.cli.batch.preview import check_table, show_preview, try_rows
+from meshinfer.cli.batch.preview import checked_table, settle, show_preview, try_rows
 from meshinfer.cli.batch.results import check_writable
 from meshinfer.cli.batch.submission import BatchApi, has_ended, submit
 from meshinfer.cli.batch.tables import TableLayout
@@ -173,6 +174,11 @@ def run_batch(
     no_quotes: Annotated[
         bool, typer.Option("--no-quotes", help="Quotation marks in the file are text, and enclose no cell.")
     ] = False,
+    skipped_rows: Annotated[
+        list[int] | None,
+        typer.Option("--skip-row", metavar="N", help="Do not send this row, such as one of units. It can be repeated."),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Start even if the input may be misread.")] = False,
     further: Annotated[
         list[str] | None,
         typer.Argument(metavar="MORE", help="Several files come before the prompt: FILE FILE … PROMPT."),
@@ -180,13 +186,15 @@ def run_batch(
 ) -> None:
     """Apply a prompt to each row of a table or to each of many documents, and write the results to a new file.
 
-    The word `run` is optional. The number of rows and the first prompt are shown first. After Ctrl-C, the batch goes on.
+    The word `run` is optional. The number of rows and the first prompt are shown first. If the input may be misread, a
+    person is asked, and a script fails. After Ctrl-C, the batch goes on.
     """
     from meshinfer.cli.batch.schema import properties_of, read_schema
 
     words = [] if prompt is None else [prompt, *(further or ())]
     paths, prompt = files_and_prompt(model, file, words, has_prompt_file=prompt_file is not None)
-    text = prompt_text(prompt, prompt_file)
+    doubts: list[BadInput] = []
+    text = prompt_text(prompt, prompt_file, doubts)
     structure = None if schema is None else read_schema(schema)
     if header_row and no_header:
         raise typer.BadParameter("it contradicts --no-header", param_hint="--header-row")
@@ -198,12 +206,15 @@ def run_batch(
         has_sheets = is_workbook(copy, source.name)
         if sheet and not has_sheets:
             raise BadInput("only a single workbook has sheets to choose from", do="leave --sheet out")
+        if skipped_rows and folder:
+            raise BadInput("only a table has rows to skip", do="leave --skip-row out")
         choices = [sheet, asdict(layout)] if sheet or layout != TableLayout() else []
+        choices += skipped_rows or []
         job = TableJob(
             directory=str(copy.parent),
             source=str(source),
             digest=folder.digest() if folder else digest_of(copy),
-            encoding="" if folder or has_sheets else checked_encoding(copy, source.name, encoding),
+            encoding="" if folder or has_sheets else checked_encoding(copy, source.name, encoding, doubts),
             has_header=not no_header,
             prompt=text,
             properties=properties_of(structure or {}),
@@ -215,17 +226,19 @@ def run_batch(
             members=tuple(map(str, members)),
             is_workbook=has_sheets,
             layout=layout,
+            skipped_rows=tuple(skipped_rows or ()),
         )
         job = job if trial_rows else replace(job, output=str(output_for(job, output)))
         if folder:
-            folder.check(text)
+            doubts += folder.check(text)
         else:
-            for note in store_sheet(copy, job.name, sheet or "", names_in(text), layout) if has_sheets else ():
-                warn(note)
-            check_table(job)
-            show_preview(job)
-        mesh = BatchMesh.provided(api, home, api_key)
-        if not trial_rows and (earlier := unfinished_twin(job, mesh)):
+            doubts += store_sheet(copy, job.name, sheet or "", names_in(text), layout) if has_sheets else []
+            show_preview(job := checked_table(job, doubts))
+        provided = cache(lambda: BatchMesh.provided(api, home, api_key))
+        earlier = None if trial_rows else unfinished_twin(job, home_or_default(home), provided)
+        settle(doubts, goes_on=bool(yes or trial_rows or earlier))
+        mesh = provided()
+        if earlier:
             err.print("This batch was started before, and is not collected yet.")
             job.forget()
             job = replace(earlier, output=job.output) if output else earlier
@@ -241,9 +254,9 @@ def run_batch(
                 if not trial_rows:
                     show_preview(job)
             if trial_rows:
-                try_rows(job, mesh.batches(), trial_rows, as_json=as_json)
+                has_passed = try_rows(job, mesh.batches(), trial_rows, as_json=as_json)
                 job.forget()
-                return
+                raise typer.Exit(0 if has_passed and (yes or not doubts) else 1)
             job = submit(mesh.batches(), job)
     if not detach:
         collect_job(job, mesh, Path(job.output), as_json=as_json)

@@ -1,9 +1,8 @@
 """A CSV file as Excel saves and opens it in any country.
 
 The delimiter and the header row are chosen so that the most placeholders of the prompt match a column. `csv.Sniffer` and
-CleverCSV do not know the prompt, and split texts at their commas where Excel's delimiter is a semicolon. Signs of wrongly
-split or merged cells become warnings. Lines above the header, blank rows and the user's cells are written back
-as they were. The output has a byte order mark, and is:
+CleverCSV do not know the prompt, and split texts at their commas where Excel's delimiter is a semicolon. Lines above
+the header, blank rows and the user's cells are written back as they were. The output has a byte order mark, and is:
 
     UTF-16    with tabs or a `sep=` line, because Excel opens these correctly only in UTF-16
     UTF-8     otherwise, and for a `.tsv` file that was UTF-8
@@ -24,8 +23,9 @@ from typing import Any, BinaryIO
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.batch.cells import cell_text, fitted
-from meshinfer.cli.batch.header import SAMPLE_ROWS, header_index, header_notes, named_in
-from meshinfer.cli.batch.tables import RowResult, TableFile, TableLayout, added_names, is_filled, padded
+from meshinfer.cli.batch.csv_doubts import RecordCheck, is_prose
+from meshinfer.cli.batch.header import SAMPLE_ROWS, header_doubts, header_index, named_in, title_notes
+from meshinfer.cli.batch.tables import NumberedRow, RowResult, TableFile, TableLayout, added_names, is_filled, padded
 
 _MOST_READ_CHARACTERS = 16 * 1024 * 1024
 """The longest cell. It bounds the memory that an unclosed quote takes."""
@@ -37,12 +37,6 @@ _INNER_FORMULA = re.compile(rf"[,;\t|]{_FORMULA.pattern}")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+([.,][0-9]+)?")
 _DECIMAL = re.compile(r"-?[0-9]+([.,])(?![0-9]{3}\Z)[0-9]+")
 """A number with decimals. Three digits could also follow a thousands separator."""
-_DOUBTS = {
-    "more": "has more cells than {first}, so a text may be cut at a delimiter. Check its quotes, or set --delimiter.",
-    "fewer": "has fewer cells than {first}, so a text may be cut at a line break. Check its quotes.",
-    "merged": "opens a quote around lines that look like rows, and they are sent as one. If they are rows, add --no-quotes.",
-    "stray": "has text after a closing quote, so its quotation marks are dropped. If they are text, add --no-quotes.",
-}
 
 
 @dataclass(frozen=True)
@@ -71,32 +65,23 @@ class CsvTable:
         first = next(filter(is_filled, sample[max(self._header_index, 0) :]), [])
         header = first if has_header else []
 
-        width, doubts, marks = len(header), Counter[str](), Counter[str]()
-        first_lines: dict[str, int] = {}
+        width, check, marks = len(header), RecordCheck(first, self._options(self._syntax)), Counter[str]()
         for line, cells, texts in islice(self._records(self._syntax), self._header_index + 1, None):
             width = max(width, len(cells))
-            if doubt := self._doubt(cells, texts, first):
-                doubts[doubt] += 1
-                first_lines.setdefault(doubt, line)
+            check.add(line, cells, texts)
             marks.update(found[1] for cell in cells if (found := _DECIMAL.fullmatch(cell)))
-        # With a single column, every line of a multi-line cell looks like a merged row.
-        if len(first) == 1 and doubts["merged"] > 2:
-            del doubts["merged"]
         self.columns = padded(header, width)
-        self.notes = header_notes(sample, wanted, layout, file.name) if has_header else []
-        self.notes += [] if known or self._named(first) else self._delimiter_notes(first, sample)
-        self.notes += [
-            f"Line {first_lines[doubt]} of {file.name}{f', like {count - 1:,} more,' * (count > 1)} "
-            + _DOUBTS[doubt].format(first="the header" if has_header else "the first row")
-            for doubt, count in doubts.items()
-        ]
+        self.notes = title_notes(sample, self._header_index, file.name)
+        self.doubts = header_doubts(sample, wanted, layout, file.name) if has_header else []
+        self.doubts += [] if known or self._named(first) else self._delimiter_doubts(first, sample)
+        self.doubts += check.doubts(file.name, "the header" if has_header else "the first row")
         usual = {";": ",", ",": "."}.get(self._syntax.delimiter) or _local_decimal_mark()
         self._decimal_mark = max((usual, ",", "."), key=lambda mark: marks[mark])
 
-    def rows(self) -> Iterator[list[str]]:
-        for _, cells, _ in islice(self._records(self._syntax), self._header_index + 1, None):
-            if is_filled(cells):
-                yield padded(cells, len(self.columns))
+    def rows(self) -> Iterator[NumberedRow]:
+        for index, (_, cells, _) in enumerate(self._records(self._syntax)):
+            if index > self._header_index and is_filled(cells):
+                yield index + 1, padded(cells, len(self.columns))
 
     def write(self, file: BinaryIO, fields: Sequence[str], results: Iterator[RowResult]) -> None:
         delimiter, width = self._syntax.delimiter, len(self.columns)
@@ -120,14 +105,16 @@ class CsvTable:
     def _best_syntax(self, delimiters: str) -> _Syntax:
         local = ";" if _local_decimal_mark() == "," else ","
 
-        def merit(syntax: _Syntax) -> tuple[int, bool, float, int]:
+        def merit(syntax: _Syntax) -> tuple[int, bool, float, int, bool]:
             sample = self._sample(syntax)
             header, *rows = [cells for cells in sample[self._header_in(sample) :] if is_filled(cells)] or [[]]
             even = (1 + sum(len(cells) == len(header) for cells in rows)) / (1 + len(rows))
             # A single column does not show its delimiter, so the output gets this machine's if the cells allow it.
             rank = {local: 2, "\t": 0, "|": -1}.get(syntax.delimiter, 1) if len(header) == 1 else 0
             is_split = len(header) > 1 and (self._has_header or even > 0.5)
-            return self._named(header), is_split, even, rank
+            # If the header has a space after each delimiter, these spaces belong to no cell.
+            is_trimmed = self._has_header and not all(cell.startswith(" ") for cell in header[1:])
+            return self._named(header), is_split, even, rank, is_trimmed
 
         return max((_Syntax(each, skips) for skips in (False, True) for each in delimiters), key=merit)
 
@@ -143,35 +130,8 @@ class CsvTable:
     def _named(self, cells: Sequence[str]) -> int:
         return named_in(cells, self._wanted) if self._has_header else 0
 
-    def _doubt(self, cells: Sequence[str], lines: Sequence[str], first: Sequence[str]) -> str:
-        """Return the key in `_DOUBTS` if a record looks wrongly parsed, or else "".
-
-        `cells` and `lines` are the record's cells and raw lines. `first` is the header or the first row.
-        """
-        if not is_filled(cells):
-            return ""
-        if len(lines) > 1:
-            between_cells = re.compile(re.escape(self._syntax.delimiter) + "(?! )" * (not _is_prose(first)))
-            are_rows = [len(between_cells.findall(line)) >= len(first) - 1 for line in lines if line.strip()]
-            # Several lines that each have a full row's delimiters are probably separate rows that a stray quote has
-            # merged.
-            if sum(are_rows) >= max(2, len(are_rows) / 2):
-                return "merged"
-        elif '"' in lines[0]:
-            try:
-                next(csv.reader(lines, strict=True, **self._options(self._syntax)))
-            except csv.Error:
-                return "stray"
-        # Some programs end each row with a delimiter, or omit the last empty cells, so the number of cells proves
-        # little. A space after a delimiter suggests that a sentence was split into cells.
-        named = max((number for number, name in enumerate(first, 1) if name.strip()), default=0)
-        is_cut = (len(cells) > len(first) or is_filled(cells[named:])) and _is_prose(cells) and not _is_prose(first)
-        if is_cut or any(cells[len(first) :]):
-            return "more"
-        return "fewer" if len(cells) < named else ""
-
-    def _delimiter_notes(self, first: Sequence[str], sample: Sequence[list[str]]) -> list[str]:
-        """Warnings that the guessed delimiter may be wrong, for a file in which no column name confirms it."""
+    def _delimiter_doubts(self, first: Sequence[str], sample: Sequence[list[str]]) -> list[BadInput]:
+        """The doubt about the guessed delimiter, if any, for a file in which no column name confirms it."""
         if not first:
             return []
         delimiter, rows = self._syntax.delimiter, [*filter(is_filled, sample)]
@@ -179,10 +139,10 @@ class CsvTable:
         split = f"{self._file.name} {split}"
         for other, called in _DELIMITERS.items():
             if other != delimiter and all(other in "".join(cells) for cells in rows):
-                return [f"{split}, but each row also has {called}. --delimiter chooses."]
-        is_text = self._syntax.skips_spaces or 2 * sum(map(_is_prose, rows)) > len(rows)
+                return [BadInput(f"{split}, but each row also has {called}", do="choose with --delimiter")]
+        is_text = self._syntax.skips_spaces or 2 * sum(map(is_prose, rows)) > len(rows)
         if len(first) > 1 and delimiter != "\t" and is_text:
-            return [f"{split}, which may belong to its text. --delimiter tab keeps each line whole."]
+            return [BadInput(f"{split}, which may belong to its text", do="keep each line whole with --delimiter tab")]
         return []
 
     def _options(self, syntax: _Syntax) -> dict[str, Any]:
@@ -247,11 +207,6 @@ def _cell(value: Any, decimal_mark: str = ".") -> str:
         return repr(value).replace(".", decimal_mark)
     text = cell_text(value)
     return f"'{text}" if _FORMULA.match(text) and not _NEGATIVE_NUMBER.fullmatch(text) else text
-
-
-def _is_prose(cells: Sequence[str]) -> bool:
-    """Whether a space follows one of the delimiters, as in a sentence."""
-    return any(cell.startswith(" ") for cell in cells[1:])
 
 
 def _local_decimal_mark() -> str:

@@ -24,7 +24,7 @@ from meshinfer.cli.batch.csv_table import write_csv
 from meshinfer.cli.batch.tables import JSON_SUFFIXES, RowPrompt, RowResult, added_names
 from meshinfer.cli.batch.template import PromptTemplate
 from meshinfer.cli.conversation.attachments import AttachedFile, content_of, file_content, text_part, valid_name
-from meshinfer.cli.output.terminal import Steps, err, warn
+from meshinfer.cli.output.terminal import Steps, err
 
 _MOST_MESSAGE_BYTES = 31 * MIB
 """The agent refuses a whole batch for one request above 32 MiB."""
@@ -75,12 +75,12 @@ class DocumentFolder:
                 digest.update(ascii((str(path), facts.st_size, facts.st_mtime_ns)).encode())
         return digest.hexdigest()
 
-    def check(self, prompt: str) -> None:
-        """Warn of doubtful placeholders. Raises BadInput unless the prompt fits a folder, and the folder has a file."""
-        for note in _template(prompt).notes:
-            warn(note)
+    def check(self, prompt: str) -> list[BadInput]:
+        """The doubts about the prompt. Raises BadInput unless it fits a folder, and the folder has a file."""
+        doubts = _template(prompt).doubts
         if next(self.files(), self.path) == self.path:
             raise BadInput(f"{self.path} has no files that can be read", do="check its path and permissions")
+        return doubts
 
     def read_into(self, copy: Path, prompt: str, *, has_vision: bool, most_files: int | None = None) -> None:
         """Write the message for each file to `copy`. Raises BadInput if no file can be read."""

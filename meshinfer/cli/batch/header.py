@@ -1,4 +1,4 @@
-"""Finds the header among the first rows of a table, and warns if the choice is doubtful. Pure.
+"""Finds the header among the first rows of a table, and says if the choice is doubtful. Pure.
 
 The header is the first row that has the most of the prompt's placeholders, unless that row looks like a title.
 """
@@ -18,7 +18,6 @@ SAMPLE_ROWS = 500
 _TITLE_ROWS = 20
 """Number of rows that are searched for the header. With more, a data cell could match a placeholder by chance."""
 _NUMBER = re.compile(r"[-+]?[\d.,]+")
-_REMEDY = "--header-row chooses another."
 
 _Rows = Sequence[Sequence[str]]
 
@@ -44,34 +43,44 @@ def header_index(rows: _Rows, wanted: Collection[str], layout: TableLayout) -> i
     return best
 
 
-def header_notes(rows: _Rows, wanted: Collection[str], layout: TableLayout, name: str) -> list[str]:
-    """Return warnings about a doubtful header row. Raises BadInput if the row that the user chose is empty."""
+def header_doubts(rows: _Rows, wanted: Collection[str], layout: TableLayout, name: str) -> list[BadInput]:
+    """The doubt about a guessed header row, if any. Raises BadInput if the row that the user chose is empty."""
     index = header_index(rows, wanted, layout)
     if layout.header_row and not any(map(is_filled, rows[index : index + 1])):
         raise BadInput(f"row {layout.header_row} of {name} is empty", do="check --header-row")
     if layout.header_row or not any(map(is_filled, rows)):
         return []
-    header, chosen = rows[index], f"The header of {name} is in row {index + 1}"
-    below = [_names(cells) for cells in rows[index + 1 :] if is_filled(cells)]
-    rivals = [each for each in _candidates(rows, wanted) if each != index]
-    above = sum(map(is_filled, rows[:index]))
+    header, chosen = rows[index], f"row {index + 1} of {name} is taken for the header"
     if not named_in(header, wanted):
-        unsent = "so it and the rows above it are" if above else "which is"
-        return [f"{chosen}, {unsent} not sent. If that row is data, add --no-header. {_REMEDY}"]
-    if rivals:
-        return [f"{chosen}, but row {rivals[0] + 1} also has the prompt's names. {_REMEDY}"]
-    if below and _may_be_title(_names(header), below):
-        return [f"{chosen}, but it names few of the columns, and may be a title. {_REMEDY}"]
-    if above:
-        return [f"{chosen}, so the {'row above it is' if above == 1 else f'{above} rows above it are'} not sent."]
-    return []
+        do = f"confirm that with --header-row {index + 1}, or add --no-header if it is data"
+        return [BadInput(f"{chosen}, but the prompt names none of its cells", do=do)]
+    below = [_names(cells) for cells in rows[index + 1 :] if is_filled(cells)]
+    width = len(_names(header)) + (not header[0].strip())  # R and pandas give their first column no name
+    rivals = [each for each in _candidates(rows, wanted) if each != index]
+    # Below the header, a row with a number is data that has such a word by chance.
+    if rivals := [each for each in rivals if each < index or not any(map(_NUMBER.fullmatch, rows[each]))]:
+        doubt = f"row {rivals[0] + 1} also has the prompt's names"
+    elif below and _may_be_title(width, below):
+        doubt = "it names few of the columns, and may be a title"
+    elif index and len(_names(rows[index - 1])) >= max(width, 2):
+        doubt = "the row above it is as full"
+    else:
+        return []
+    return [BadInput(f"{chosen}, but {doubt}", do="name the header's row with --header-row")]
 
 
-def _may_be_title(names: set[str], below: Sequence[set[str]]) -> bool:
+def title_notes(rows: _Rows, index: int, name: str) -> list[str]:
+    """A note about the rows above the header at `index`, if there are any."""
+    above = sum(map(is_filled, rows[: max(index, 0)]))
+    unsent = "row above it is" if above == 1 else f"{above} rows above it are"
+    return [f"The header of {name} is in row {index + 1}, so the {unsent} not sent."] if above else []
+
+
+def _may_be_title(width: int, below: Sequence[set[str]]) -> bool:
     """Whether a row may be a title: it fills at most half of the columns, or fewer than a likely header below it."""
     first, *others = (any(map(_NUMBER.fullmatch, each)) for each in below)
-    is_above_header = len(names) < len(below[0]) and not first and bool(others) and all(others)
-    return is_above_header or 2 * len(names) <= median_low(map(len, below))
+    is_above_header = width < len(below[0]) and not first and bool(others) and all(others)
+    return is_above_header or 2 * width <= median_low(map(len, below))
 
 
 def _candidates(rows: _Rows, wanted: Collection[str]) -> list[int]:

@@ -71,6 +71,8 @@ class TableJob:
 
     Choosing a different header row for such a job would misalign its results with its rows.
     """
+    skipped_rows: tuple[int, ...] = ()
+    """The numbers of the rows that are no data, such as totals."""
 
     @property
     def name(self) -> str:
@@ -92,7 +94,11 @@ class TableJob:
             return FolderRows(self.copy).prompts()
         table = self.table()
         template = PromptTemplate(self.prompt, table.columns)
-        return (RowPrompt(template.fill(cells)) for cells in table.rows())
+        skipped = set(self.skipped_rows)
+        return (
+            RowPrompt(is_data=False) if number in skipped else RowPrompt(template.fill(cells))
+            for number, cells in table.rows()
+        )
 
     def write(self, file: BinaryIO, output: Path, results: Iterator[RowResult]) -> None:
         """Write the content of `output`. `results` has one item for each of `prompts`."""

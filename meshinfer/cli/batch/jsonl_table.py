@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.batch.tables import RowResult, TableFile, added_names
+from meshinfer.cli.batch.tables import NumberedRow, RowResult, TableFile, added_names
 
 
 class JsonLinesTable:
@@ -15,22 +15,23 @@ class JsonLinesTable:
 
     def __init__(self, file: TableFile) -> None:
         self._file = file
-        self.columns = list({key: None for _, row in self._objects() for key in row})
+        self.columns = list({key: None for _, _, row in self._objects() for key in row})
         self.notes: list[str] = []
+        self.doubts: list[BadInput] = []
 
-    def rows(self) -> Iterator[list[str]]:
-        for _, row in self._objects():
-            yield [_text(row.get(key)) for key in self.columns]
+    def rows(self) -> Iterator[NumberedRow]:
+        for number, _, row in self._objects():
+            yield number, [_text(row.get(key)) for key in self.columns]
 
     def write(self, file: BinaryIO, fields: Sequence[str], results: Iterator[RowResult]) -> None:
         names = added_names(self.columns, fields)
-        for (line, row), result in zip(self._objects(), results, strict=True):
+        for (_, line, row), result in zip(self._objects(), results, strict=True):
             values = [*map(result.values.get, fields), result.error or None]
             added = json.dumps(dict(zip(names, values, strict=True)), ensure_ascii=False)
             # Extend the line's own text: encoding it again would respell numbers such as 1.10.
             file.write(f"{line[:-1]}{', ' if row else ''}{added[1:]}\n".encode(errors="backslashreplace"))
 
-    def _objects(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _objects(self) -> Iterator[tuple[int, str, dict[str, Any]]]:
         for number, line in enumerate(map(str.strip, self._file.lines()), 1):
             if not line:
                 continue
@@ -42,7 +43,7 @@ class JsonLinesTable:
                 raise BadInput(f"{where} is not JSON ({getattr(error, 'msg', error)})", do=remedy) from error
             if not isinstance(row, dict):
                 raise BadInput(f"{where} is not a JSON object", do=remedy)
-            yield line, row
+            yield number, line, row
 
 
 def _text(value: Any) -> str:

@@ -86,7 +86,9 @@ def common_request(dials: Dials, system: str | None, schema: dict[str, Any] | No
         **dials.options,
     }
     if schema is not None:
-        body["response_format"] = {"type": "json_schema", "json_schema": {"name": "row", "schema": schema}}
+        # Without `strict`, a violation of a keyword that no grammar enforces would be only a warning.
+        named = {"name": "row", "schema": schema, "strict": True}
+        body["response_format"] = {"type": "json_schema", "json_schema": named}
     return body
 
 

@@ -25,6 +25,7 @@ from meshinfer.cli.batch.tables import RowResult
 from meshinfer.system.files import move, remove, sync
 
 _SKIPPED = RowResult(error="skipped: the cells for the prompt are empty")
+_NO_DATA = RowResult(error="skipped: the row is no data")
 _EXPIRED = "batch_expired"
 _UNFINISHED = {_EXPIRED: "the batch expired before this row", "batch_cancelled": "the batch was cancelled"}
 """Replaces the API's texts, which count the lines of a file that the user has never seen."""
@@ -67,7 +68,7 @@ def write_results(api: BatchApi, job: TableJob, batches: Sequence[BatchFacts], o
                     summary.first_notice = summary.first_notice or prompt.notices[0]
                 if prompt.content is None and not prompt.error:
                     summary.skipped += 1
-                    yield _SKIPPED
+                    yield _SKIPPED if prompt.is_data else _NO_DATA
                     continue
                 result = RowResult(error=prompt.error) if prompt.error else missing
                 if offset >= 0:

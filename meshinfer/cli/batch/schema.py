@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.schemas import STRUCTURE, check_schema, given_schema
+from meshinfer.text.grammar.validation import require_checkable
 
 _EXAMPLE = '{"type": "object", "properties": {"topic": {"type": "string"}}, "required": ["topic"]}'
 
@@ -21,6 +23,10 @@ def read_schema(given: str) -> dict[str, Any]:
     if unknown := [name for name in _required(schema) if name not in properties_of(schema)]:
         raise BadInput(f"the JSON schema requires {unknown[0]!r}, which is not a property", do="correct its spelling")
     check_schema(schema)
+    try:
+        require_checkable(json.dumps(schema), "--schema")
+    except BadInput as error:
+        raise BadInput(error.what, do="correct that keyword, or remove it") from error
     return schema
 
 

@@ -12,6 +12,9 @@ from meshinfer.cli.batch.template import plain_name
 
 JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 
+NumberedRow = tuple[int, list[str]]
+"""A row's number as a spreadsheet shows it, and its cells."""
+
 
 @dataclass(frozen=True)
 class TableFile:
@@ -62,6 +65,7 @@ class RowPrompt:
     error: str = ""
     notices: Sequence[str] = ()
     """What the user should know about how the row's document was read."""
+    is_data: bool = True
 
 
 @dataclass(frozen=True)
@@ -78,9 +82,11 @@ class RowTable(Protocol):
     columns: list[str]
     notes: list[str]
     """What the user should know about how the file was read."""
+    doubts: list[BadInput]
+    """Signs that the file is misread, each with the option that settles it."""
 
-    def rows(self) -> Iterator[list[str]]:
-        """The cells of each row that is not blank, one for each column."""
+    def rows(self) -> Iterator[NumberedRow]:
+        """Each row that is not blank, with a cell for each column."""
         ...
 
     def write(self, file: BinaryIO, fields: Sequence[str], results: Iterator[RowResult]) -> None:

@@ -4,7 +4,7 @@
 {#2}            the cell of the second column, whatever its name
 {{review}}      the text `{review}`
 {"a": 1}        unchanged, like all braces whose content is not a column's name and does not look like one
-{Q2: Why?}      unchanged, with a note: without such a column, it may be text or a mistake
+{Q2: Why?}      unchanged, with a doubt: without such a column, it may be text or a mistake
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from meshinfer.base.errors import BadInput
 _BRACES = re.compile(r"\{(\{[^{}]+\})\}|\{([^{}]+)\}")
 _NAME = re.compile(r"(?!\d+\Z)#?\w[^\"':,|\\\n]*")
 _POSITION = re.compile(r"#([1-9][0-9]{0,5})")
-_CODE = re.compile(r"""\s*(["']).*\1\s*:.*|[\W_]*""", re.DOTALL)
-"""Matches text between braces that is no placeholder, because it is JSON or contains no word."""
+_CODE = re.compile(r"""\s*(["']).*\1\s*:.*|[\W_]*|.*\|.*|[^:]*:[^,]*,[^:]*:.*""", re.DOTALL)
+"""Matches text between braces that is no placeholder: JSON, no word, choices as in `a|b`, or fields as in `a: 1, b: 2`."""
 _REPETITION = re.compile(r"(\\\w|[\]).])\{\d+(,\d*)?\}\Z")
 _OTHER_MARKS = re.compile(r"(?=(\{[^{}]+\}|\[[^][]+\]|<[^<>]+>|[{$%]\w+|\b\w+\}))")
 """Matches likely mistakes for a placeholder: other programs' syntax, or a missing brace. Matches may overlap."""
@@ -46,8 +46,8 @@ class PromptTemplate:
 
     def __init__(self, prompt: str, columns: Sequence[str], *, is_for_folder: bool = False) -> None:
         self._parts: list[str | int] = []
-        self.notes: list[str] = []
-        """Warnings about text that looks like a placeholder, but is sent unchanged."""
+        self.doubts: list[BadInput] = []
+        """One for each text that looks like a placeholder, but is sent unchanged."""
         end = 0
         for found in _BRACES.finditer(prompt):
             if escaped := found[1]:
@@ -57,7 +57,7 @@ class PromptTemplate:
                 column = _column_of(found[2], columns, is_for_folder=is_for_folder)
                 part = found[0] if column is None else column
                 if column is None and not (_CODE.fullmatch(found[2]) or _REPETITION.search(prompt, 0, found.end())):
-                    self.notes.append(f"{found[0]} is sent as it is written, because it is none of {_listed(columns)}.")
+                    self.doubts.append(_unfilled(found[0], f"one of {_listed(columns)}"))
             self._parts += [prompt[end : found.start()], part]
             end = found.end()
         self._parts.append(prompt[end:])
@@ -68,10 +68,11 @@ class PromptTemplate:
             )
         unused = {plain_name(name): name for index, name in enumerate(columns) if name.strip() and not self.uses(index)}
         literal = plain_name("\0".join(part for part in self._parts if isinstance(part, str)))
-        self.notes += [
-            f"{marked} is sent as it is written. For each row's cell, write {{{name}}}."
+        self.doubts += [
+            _unfilled(marked, f"{{{name}}}")
             for marked in dict.fromkeys(_OTHER_MARKS.findall(literal))
-            if (name := unused.pop(marked.strip("{}[]<>$% "), "")) and not is_for_folder
+            if (name := unused.pop(marked.strip("{}[]<>$% "), ""))
+            and not (is_for_folder or f"</{marked[1:]}" in literal)
         ]
 
     def fill(self, cells: Sequence[str]) -> str | None:
@@ -85,6 +86,10 @@ class PromptTemplate:
 
     def text_for(self, cells: Sequence[str]) -> str:
         return "".join(cells[part] if isinstance(part, int) else part for part in self._parts)
+
+
+def _unfilled(text: str, meant: str) -> BadInput:
+    return BadInput(f"{text} in the prompt is sent as it is written", do=f"for each row's value, write {meant}")
 
 
 def _column_of(name: str, columns: Sequence[str], *, is_for_folder: bool) -> int | None:

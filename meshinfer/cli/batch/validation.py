@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 import codecs
+import io
 import os
 import re
 from pathlib import Path
 
 import typer
 
-from meshinfer.base.decoding import decode_text, decode_with_guess, detect_encoding, guess_notice, narrowed
+from meshinfer.base.decoding import (
+    DetectedEncoding,
+    decode_text,
+    decode_with_guess,
+    detect_encoding,
+    guess_notice,
+    narrowed,
+)
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.batch.jobs import (
     TableJob,
@@ -25,21 +33,26 @@ _FORMATS = {**dict.fromkeys(JSON_SUFFIXES, "json"), ".csv": "csv", ".tsv": "csv"
 _DELIMITER_NAMES = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "space": " "}
 
 
-def prompt_text(prompt: str | None, path: Path | None) -> str:
+def prompt_text(prompt: str | None, path: Path | None, doubts: list[BadInput]) -> str:
+    """The prompt from the command line or from its file. An unsure encoding is added to `doubts`."""
     if prompt is not None and path is None:
         return decode_text(os.fsencode(prompt))
     if prompt is not None or path is None:
         raise typer.BadParameter("expected either a prompt or --prompt-file", param_hint="PROMPT")
     try:
-        text, guess = decode_with_guess(Path(typed_path(str(path))).read_bytes())
+        content = Path(typed_path(str(path))).read_bytes()
     except OSError as error:
         raise BadInput(f"{path} cannot be read ({error.strerror})", do="check --prompt-file") from error
-    if guess:
+    text, guess = decode_with_guess(content)
+    if guess and (found := detect_encoding(io.BytesIO(content))).is_unsure:
+        doubts.append(BadInput(_guess_text(path.name, found), do="save it as UTF-8"))
+    elif guess:
         warn(guess_notice(path.name, guess))
     return text.strip()
 
 
-def checked_encoding(copy: Path, name: str, chosen: str | None) -> str:
+def checked_encoding(copy: Path, name: str, chosen: str | None, doubts: list[BadInput]) -> str:
+    """The table's encoding. An unsure guess is added to `doubts`."""
     if chosen:
         try:
             "".encode(chosen)  # unlike `lookup`, this refuses codecs such as zip
@@ -51,11 +64,18 @@ def checked_encoding(copy: Path, name: str, chosen: str | None) -> str:
             raise BadInput(f"{name} is not a text file", do='save it as "CSV UTF-8" in your spreadsheet program')
         file.seek(0)
         found = detect_encoding(file)
-    if found.is_guess:
-        words = (word for word in re.split(r'[\s,;"]+', found.sample) if not word.isascii())
-        example = " ".join([*dict.fromkeys(words)][:4])[:60]
-        warn(f'{name} is not UTF-8. Its encoding is guessed to be {found.codec}: "{example}". --encoding sets another.')
+    if found.is_unsure:
+        do = f"confirm that with --encoding {found.codec}, or name another; --encoding utf-8 finds a damaged line"
+        doubts.append(BadInput(_guess_text(name, found), do=do))
+    elif found.is_guess:
+        warn(f"{_guess_text(name, found)}. --encoding sets another.")
     return found.codec
+
+
+def _guess_text(name: str, found: DetectedEncoding) -> str:
+    words = (word for word in re.split(r'[\s,;"]+', found.sample) if not word.isascii())
+    example = " ".join([*dict.fromkeys(words)][:4])[:60]
+    return f'{name} is not valid UTF-8, and its encoding is guessed to be {found.codec}: "{example}"'
 
 
 def checked_delimiter(given: str | None) -> str:

@@ -6,7 +6,7 @@ The sheet is read once, and stored beside the job's copy of the input. So its ro
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -14,10 +14,11 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_list
 from meshinfer.cli.batch.cells import cell_text, fitted
 from meshinfer.cli.batch.csv_table import write_csv
-from meshinfer.cli.batch.header import SAMPLE_ROWS, header_index, header_notes, named_in
-from meshinfer.cli.batch.tables import RowResult, TableLayout, added_names, is_filled, padded
+from meshinfer.cli.batch.header import SAMPLE_ROWS, header_doubts, header_index, named_in, title_notes
+from meshinfer.cli.batch.tables import NumberedRow, RowResult, TableLayout, added_names, is_filled, padded
 from meshinfer.cli.batch.template import plain_name
 from meshinfer.cli.conversation.attachments import file_content
+from meshinfer.cli.output.terminal import warn
 
 if TYPE_CHECKING:
     from meshinfer.documents.workbook import CellValue, WorkbookSheet
@@ -44,8 +45,10 @@ def is_workbook(copy: Path, name: str) -> bool:
     return is_old or start == b"PK\x03\x04"
 
 
-def store_sheet(copy: Path, name: str, chosen: str, wanted: Collection[str], layout: TableLayout) -> list[str]:
-    """Store the chosen sheet, or else the first whose header matches the most placeholders. Returns notes for the user.
+def store_sheet(copy: Path, name: str, chosen: str, wanted: Collection[str], layout: TableLayout) -> list[BadInput]:
+    """Store the chosen sheet, or else the first whose header matches the most placeholders.
+
+    Returns the doubt about that choice if another sheet matches as well.
 
     Raises:
         BadInput: the workbook cannot be read, or has no such sheet.
@@ -61,20 +64,21 @@ def store_sheet(copy: Path, name: str, chosen: str, wanted: Collection[str], lay
         return named_in(header, wanted), any(map(is_filled, sheet.rows[index + 1 :]))
 
     best = _named_sheet(chosen, names, name) if chosen else max(visible or [overview[0][0]], key=merit).name
-    sheet, notes = workbook.sheet(best), list[str]()
+    sheet = workbook.sheet(best)
     if sheet.width > _MOST_WIDTH:
         raise BadInput(f"{name} has no room for further columns", do="clear or unmerge its last columns")
-    if not chosen and (others := [repr(each.name) for each in visible if each.name != best]):
-        notes.append(f"Only the sheet {best!r} of {name} is read, not {format_list(others)}. --sheet chooses another.")
-    if sheet.hidden_rows:
-        notes.append(f"The hidden or filtered rows of {name} are read too: {sheet.hidden_rows:,}.")
-    if sheet.uncomputed:
-        notes.append(
-            f"Formulas in {name} have no stored result, and count as empty. The first is in {sheet.uncomputed}. "
-            "Recalculate the workbook, and save it."
-        )
     copy.with_name(_SHEET_NAME).write_text(json.dumps(vars(sheet)), encoding="ascii")
-    return notes
+    others, highest = (
+        [each for each in visible if each.name != best and not chosen],
+        max(map(merit, visible), default=0),
+    )
+    if rivals := [repr(each.name) for each in others if merit(each) == highest]:
+        what = f"only the sheet {best!r} of {name} is read, but the prompt also suits {format_list(rivals)}"
+        return [BadInput(what, do="choose one with --sheet")]
+    if others:
+        unread = format_list([repr(each.name) for each in others])
+        warn(f"Only the sheet {best!r} of {name} is read, not {unread}. --sheet chooses another.")
+    return []
 
 
 def _named_sheet(chosen: str, names: Sequence[str], file_name: str) -> str:
@@ -104,13 +108,26 @@ class WorkbookTable:
         self._copy, self._name = copy, name
         self._sheet = WorkbookSheet(**json.loads(copy.with_name(_SHEET_NAME).read_bytes()))
         sample = self._sheet.rows[: layout.header_row + SAMPLE_ROWS]
-        self.notes = header_notes(sample, wanted, layout, name) if has_header else []
+        self.doubts = header_doubts(sample, wanted, layout, name) if has_header else []
         self._header = header_index(sample, wanted, layout) if has_header and sample else -1
         width = max((len(cells) for cells in self._sheet.rows), default=0)
         self.columns = padded(sample[self._header] if self._header >= 0 else (), width)
+        self.notes = title_notes(sample, self._header, name)
+        if hidden := self._sheet.hidden_rows:
+            self.notes.append(f"The hidden or filtered rows of {name} are read too: {hidden:,}.")
 
-    def rows(self) -> Iterator[list[str]]:
-        return (padded(self._sheet.rows[index], len(self.columns)) for index in self._indexes())
+    def rows(self) -> Iterator[NumberedRow]:
+        return ((index + 1, padded(self._sheet.rows[index], len(self.columns))) for index in self._indexes())
+
+    def uncomputed_in(self, columns: Container[int], skipped_rows: Container[int]) -> list[BadInput]:
+        """The doubt about formulas without a stored result in these columns, if there are any."""
+        from meshinfer.documents.sheets import cell_name
+
+        for row, column in self._sheet.uncomputed:
+            if column in columns and row > self._header and row + 1 not in skipped_rows:
+                what = f"the formula in {cell_name(row, column)} of {self._name} has no stored result, so its cell is empty"
+                return [BadInput(what, do="open the workbook in a spreadsheet program, and save it")]
+        return []
 
     def write(self, file: BinaryIO, fields: Sequence[str], results: Iterator[RowResult]) -> None:
         names = [*map(cell_text, added_names(self.columns, fields))]
@@ -124,11 +141,12 @@ class WorkbookTable:
     def write_as_csv(self, file: BinaryIO, fields: Sequence[str], results: Iterator[RowResult]) -> None:
         """Write only the table, with its cells as they are displayed."""
         pairs = zip(self.rows(), results, strict=True)
-        rows = ([*cells, *map(result.values.get, fields), result.error] for cells, result in pairs)
+        rows = ([*cells, *map(result.values.get, fields), result.error] for (_, cells), result in pairs)
         write_csv(file, [*self.columns, *added_names(self.columns, fields)], rows)
 
     def _indexes(self) -> Iterator[int]:
-        return (index for index, cells in enumerate(self._sheet.rows) if index > self._header and is_filled(cells))
+        filled = (index for index, cells in enumerate(self._sheet.rows) if is_filled(cells))
+        return (index for index in filled if index > self._header and index not in self._sheet.totals_rows)
 
 
 def _cells(fields: Sequence[str], result: RowResult) -> list[CellValue]:

@@ -17,10 +17,11 @@ from typer.testing import CliRunner, Result
 
 from meshinfer.api.batches import job as served_job
 from meshinfer.api.batches.lines import _MAX_LINE_BYTES
+from meshinfer.base.backoff import Backoff
 from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.cli.agent_client import NoAgent
 from meshinfer.cli.app import app
-from meshinfer.cli.batch import folder, submission, waiting
+from meshinfer.cli.batch import folder, preview, submission, waiting
 from meshinfer.cli.batch.jobs import _jobs_directory
 from meshinfer.cli.batch.submission import BatchApi
 from meshinfer.cli.batch.waiting import _progress_text, _RowClock
@@ -40,9 +41,9 @@ class Desk:
     file: Path
     home: Path
 
-    async def batch(self, *words: str | Path) -> Result:
+    async def batch(self, *words: str | Path, typed: str = "") -> Result:
         arguments = ["batch", *map(str, words), "--api", self.server.url, "--home", str(self.home)]
-        return await trio.to_thread.run_sync(lambda: CliRunner().invoke(app, arguments, catch_exceptions=False))
+        return await trio.to_thread.run_sync(lambda: CliRunner().invoke(app, arguments, typed, catch_exceptions=False))
 
     async def start(self, *options: str | Path) -> Result:
         return await self.batch(MODEL, self.file, "Judge {text}", *options)
@@ -59,7 +60,7 @@ class Desk:
 async def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Desk]:
     monkeypatch.setattr(served_job, "_COMMIT_SECONDS", 0.02)
     monkeypatch.setattr(waiting, "_POLL_SECONDS", (0.02, 0.02))
-    (file := tmp_path / "reviews.csv").write_bytes(REVIEWS.encode("cp1252"))
+    (file := tmp_path / "reviews.csv").write_bytes(REVIEWS.encode())
     async with running(tmp_path / "node") as server:
         server.backend.script = Script("fine")
         yield Desk(server, file, tmp_path / "home")
@@ -81,7 +82,8 @@ def before_call(monkeypatch: pytest.MonkeyPatch, method: str, number: int, error
 
 async def test_results_stand_beside_the_rows_in_a_new_file(desk: Desk):
     desk.file.with_name("reviews.results.csv").write_bytes(b"mine")
-    result = await desk.start()
+    desk.file.write_bytes(REVIEWS.encode("cp1252"))
+    result = await desk.start("--encoding", "cp1252")
     assert (result.exit_code, result.stdout.strip()) == (0, str(desk.file.with_name("reviews.results-2.csv")))
     assert desk.results("reviews.results-2.csv") == [
         "id;text;response;error",
@@ -89,7 +91,6 @@ async def test_results_stand_beside_the_rows_in_a_new_file(desk: Desk):
         "2;;;skipped: the cells for the prompt are empty",
         "3;gut;fine;",
     ]
-    assert 'guessed to be cp1252: "Größe"' in result.stderr
     assert (desk.results(), desk.file.read_bytes()) == (["mine"], REVIEWS.encode("cp1252"))
     assert await desk.leftovers() == []
 
@@ -101,9 +102,53 @@ async def test_the_properties_of_a_schema_become_columns(desk: Desk):
     assert desk.results()[:2] == ["id;text;text_2;score;error", "1;Größe;'=1;0,5;"]
 
 
+async def test_a_row_that_violates_its_schema_fails(desk: Desk, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(served_job, "_RETRIES", Backoff(0.01, 3600.0))
+    desk.server.backend.script = Script('{"tags": ["a", "a"]}')
+    schema = {"properties": {"tags": {"type": "array", "uniqueItems": True}}}
+    assert (await desk.start("--schema", json.dumps(schema))).exit_code == 1
+    assert desk.results()[3].startswith("3;gut;;")
+    assert "violates its schema" in desk.results()[3]
+
+
+@pytest.mark.parametrize(
+    ("content", "option", "sent"),
+    [
+        (b'id\ttext\n1\t"a\n2\tb"\n', "--no-quotes", ['"a', 'b"']),
+        ("id;text\n1;Größe\n".encode("cp1252"), "--encoding cp1252", ["Größe"]),
+        (b"text,n\n,\nname,kg\na,1\nb,2\nTotal,3\n", "--skip-row 3", ["a", "b"]),
+        (b"id,text,note\n1,a, b\n", "--yes", ["a"]),
+    ],
+    ids=["quotes", "code page", "units", "space"],
+)
+async def test_a_doubt_stops_a_script_until_its_option_settles_it(
+    desk: Desk, requests: list[Any], content: bytes, option: str, sent: list[str]
+):
+    desk.file.write_bytes(content)
+    refused = await desk.batch(MODEL, desk.file, "{text}")
+    assert (refused.exit_code, option in " ".join(refused.stderr.split())) == (1, True), refused.stderr
+    assert (requests, await desk.leftovers()) == ([], [])
+    assert (await desk.batch(MODEL, desk.file, "{text}", *option.split())).exit_code == 0
+    assert requests == sent
+
+
+async def test_a_person_is_asked_about_a_doubt_once(desk: Desk, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(preview, "is_terminal", lambda _: True)
+    desk.file.write_bytes(b"text,n\na, b\nc,1\nd,2\nTotal,3\n")
+    tried = await desk.start("--try", "1")
+    assert (tried.exit_code, "response: fine" in tried.stdout, "line 2" in tried.stderr) == (1, True, True)
+    assert (await desk.batch(MODEL, desk.file, "{text}", typed="\n")).exit_code == 1
+    assert await desk.leftovers() == []
+    assert (await desk.batch(MODEL, desk.file, "{text}", "--detach", typed="y\n")).exit_code == 0
+    assert (await desk.batch(MODEL, desk.file, "{text}")).exit_code == 0
+    assert desk.results()[3:] == ["d,2,fine,", "Total,3,,skipped: the row is no data"]
+
+
 async def test_a_cut_response_is_kept_and_marked(desk: Desk):
     assert (await desk.start("--max-tokens", "2")).exit_code == 0
     assert desk.results()[3].startswith("3;gut;fi;cut at --max-tokens")
+    desk.server.backend.script = Script("long " * 1000)
+    assert (await desk.start()).exit_code == 1, "nobody asked for the end of the context"
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_MOST_ROWS", 2), ("_MOST_BYTES", 1500)])
@@ -242,7 +287,8 @@ async def test_mistakes_are_reported_before_any_upload(desk: Desk, monkeypatch: 
         ((MODEL, desk.file, "{text}", "-o", desk.file), "never overwritten"),
         ((MODEL, desk.file, "{text}", "-o", desk.home / "no" / "out.csv"), "cannot be written"),
         ((MODEL, desk.file, "{text}", "-o", desk.home / "out.xlsx"), "format of the input"),
-        ((MODEL, desk.file, "{text}", "--encoding", "utf-8"), "line 2 of reviews.csv"),
+        ((MODEL, desk.file, "{text}", "--encoding", "ascii"), "line 2 of reviews.csv"),
+        ((MODEL, desk.file, "{text}", "--skip-row", "1"), "not below the header"),
         ((MODEL, desk.home / "no.csv", "{text}"), "cannot be read"),
         (("nobody/nothing", desk.file, "{text}"), "no such model"),
     ):
@@ -340,11 +386,11 @@ async def test_an_unusable_folder_or_workbook_gets_advice(desk: Desk, tmp_path: 
 
 async def test_the_rows_and_the_first_prompt_are_shown_before_the_start(desk: Desk):
     desk.file.write_text(f"id,text\n1,\n2,{'a' * 1000}\x1b\n3,b\n", encoding="utf-8")
-    lines = (await desk.batch(MODEL, desk.file, "Judge {text} {Q2: Why?}", "--detach")).stderr.splitlines()
-    assert lines[0] == "{Q2: Why?} is sent as it is written, because it is none of {id}, {text}."
-    assert lines[1] == "The batch has 2 rows to send, and 1 skipped for empty cells. The first prompt:"
-    assert (lines[2][:10], lines[3]) == ("  Judge aa", "  [218 more characters are sent, but not shown here]")
-    assert "\x1b" not in lines[4]
+    lines = (await desk.batch(MODEL, desk.file, "Judge {text} {Q2: Why?}", "--detach", "-y")).stderr.splitlines()
+    assert lines[0] == "The batch has 2 rows to send, and 1 skipped. The first prompt:"
+    assert (lines[1][:10], lines[2]) == ("  Judge aa", "  [218 more characters are sent, but not shown here]")
+    assert "\x1b" not in lines[3]
+    assert lines[4].startswith("In doubt: {Q2: Why?} in the prompt is sent as it is written")
 
 
 async def test_a_trial_prints_responses_and_leaves_nothing(desk: Desk):

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.cli.batch.edge_rows import edge_notes
 from meshinfer.cli.batch.jobs import COPY_NAME, TableJob, new_directory, stored_jobs
+from meshinfer.cli.batch.preview import checked_table
 from meshinfer.cli.batch.schema import read_schema
 from meshinfer.cli.batch.tables import RowResult, RowTable, TableLayout
 from meshinfer.cli.batch.template import PromptTemplate
@@ -30,12 +30,16 @@ def table_of(
     **layout: Any,
 ) -> RowTable:
     (copy := directory / COPY_NAME).write_bytes(content.encode() if isinstance(content, str) else content)
-    job = TableJob(str(directory), name, "", checked_encoding(copy, name, None), has_header, prompt, (), False, "")
+    job = TableJob(str(directory), name, "", checked_encoding(copy, name, None, []), has_header, prompt, (), False, "")
     return replace(job, layout=TableLayout(**layout)).table()
 
 
+def cells_of(table: RowTable) -> list[list[str]]:
+    return [cells for _, cells in table.rows()]
+
+
 def written(table: RowTable, response: Any = "ok") -> bytes:
-    table.write(file := io.BytesIO(), ["response"], repeat(RowResult({"response": response}), len([*table.rows()])))
+    table.write(file := io.BytesIO(), ["response"], repeat(RowResult({"response": response}), len(cells_of(table))))
     return file.getvalue()
 
 
@@ -64,12 +68,12 @@ def written(table: RowTable, response: Any = "ok") -> bytes:
     ],
 )
 def test_each_encoding_is_read(tmp_path: Path, encoding: str, text: str):
-    assert [*table_of(tmp_path, f"id;text\r\n1;{text}\r\n".encode(encoding)).rows()] == [["1", text]]
+    assert cells_of(table_of(tmp_path, f"id;text\r\n1;{text}\r\n".encode(encoding))) == [["1", text]]
 
 
 def test_a_code_page_is_found_after_a_long_plain_start(tmp_path: Path):
     content = "text\n" + "plain\n" * 20_000 + "Größe\n"
-    assert [*table_of(tmp_path, content.encode("cp1252")).rows()][-1] == ["Größe"]
+    assert cells_of(table_of(tmp_path, content.encode("cp1252")))[-1] == ["Größe"]
 
 
 @pytest.mark.parametrize(
@@ -115,41 +119,53 @@ def test_a_response_is_no_formula_where_other_delimiters_split_too(tmp_path: Pat
 @pytest.mark.parametrize(
     ("content", "options", "first", "said"),
     [
-        ("Text,,\nid,shop,text\n1,a,b\n", {}, "1|a|b", "in row 2, but row 1 also"),
-        ("Column:,text\n\nid,shop,text\n1,a,b\n", {}, "1|a|b", "in row 3, but row 1 also"),
-        ("text\ntext\na\n", {}, "text", "in row 1, but row 2 also"),
-        (",text\n0,text\n", {}, "0|text", "in row 1, but row 2 also"),
+        ("Text,,\nid,shop,text\n1,a,b\n", {}, "1|a|b", "row 2 of in.csv is taken for the header, but row 1 also"),
+        ("Column:,text\n\nid,shop,text\n1,a,b\n", {}, "1|a|b", "but row 1 also"),
+        ("text\ntext\na\n", {}, "text", "but row 2 also"),
+        (",text\n0,text\n", {}, "0|text", ""),
+        ("Report\n\nid,text\n1,a\n", {}, "1|a", ""),
         ("Text,,\nid,shop,remark\n1,a,b\n", {}, "id|shop|remark", "may be a title"),
-        ("id,remark\n1,text\n2,b\n", {}, "2|b", "the row above it is not sent"),
+        ("id,remark\n1,text\n2,b\n", {}, "2|b", "the row above it is as full"),
         ("1,a\n2,b\n", {"prompt": "{#2}"}, "2|b", "--no-header"),
         ("Good, but late\nFine, thanks\n", {"has_header": False}, "Good| but late", "--delimiter tab"),
         ("Good, but late\nFine\nBad, sorry\n", {"has_header": False}, "Good| but late", "--delimiter tab"),
         ("a;1,5\nb;2,5\n", {"has_header": False}, "a|1,5", "also has commas"),
         ("1,a\n2,b\n3,b,c\n", {"has_header": False}, "1|a|", "more cells than the first row"),
         ("1,a\n2,b,c\n", {"has_header": False}, "1,a", "one column, but each row also has commas"),
-        ("id,text\n1,a,b\n2,c,d\n", {}, "1|a|b", "Line 2 of in.csv, like 1 more, has more cells"),
-        ("text,stars\nGood, but late,\n", {}, "Good| but late|", "more cells"),
-        ("id,text,\n1,Good, but late\n", {}, "1|Good| but late", "more cells"),
-        ("id,text\n1,Good\nbut late\n", {}, "1|Good", "Line 3 of in.csv has fewer cells"),
-        ('id\ttext\n1\t"Best\n2\t27"\n', {}, "1|Best\n2\t27", "Line 2 of in.csv opens a quote"),
+        ("id,text\n1,a,b\n2,c,d\n", {}, "1|a|b", "line 2 of in.csv, like 1 more, has more cells"),
+        ("text,stars\nGood, but late,\n", {}, "Good| but late|", "begins with a space"),
+        ("id,text,note\n1,Good, but late\n2,a,\n", {}, "1|Good| but late", "line 2 of in.csv has a cell that begins"),
+        ("id,text,note\n1,Bonn, Germany\n" + "2,a,\n" * 30, {}, "1|Bonn| Germany", "begins with a space"),
+        ("id,text,note\n1,a, Bonn\n" + "2,a,b\n" * 30, {}, "1|a| Bonn", ""),
+        ("id,text,note\n1,a, Bonn\n" + '2,"a, b",\n' * 30, {}, "1|a| Bonn", ""),
+        ('id,text,note\n1, padded ," quoted"\n', {}, "1| padded | quoted", ""),
+        ("id,text\n1, a\n2, b\n3, c\n", {}, "1| a", ""),
+        ("text,sum,note\na,1,250,\nb,7,\nc,8,\n", {}, "a|1|250|", "line 2 of in.csv has more cells"),
+        ("id,text,note\n1,a\n2,b\n3,c,d\n", {}, "1|a|", ""),
+        ("id,text,note\n1,a\nb,c\n3,c,d\n", {}, "1|a|", "fewer cells"),
+        ("id,text,note\n1,a\n2,b,c\n3,c,d\n", {}, "1|a|", "line 2 of in.csv has fewer cells"),
+        ("id,text,\n1,Good, but late\n", {}, "1|Good| but late", "begins with a space"),
+        ("id,text\n1,Good\nbut late\n", {}, "1|Good", "line 3 of in.csv has fewer cells"),
+        ('id\ttext\n1\t"Best\n2\t27"\n', {}, "1|Best\n2\t27", "line 2 of in.csv opens a quote"),
         ('id,text\n1,"Best\n2,b\n3,27"\n', {}, "1|Best\n2,b\n3,27", "opens a quote"),
         ('id;text;n\n1;"a;5\n2;b\n3;c";3\n', {}, "1|a;5\n2;b\n3;c|3", "opens a quote"),
         ('id,text,n\n1,"a\nb",3\n', {}, "1|a\nb|3", ""),
         ("Text,Spring,\nNo,Shop,Review\n1,a,b\n", {}, "No|Shop|Review", "may be a title"),
         ('text\n"Best\n27"\n', {}, "Best\n27", "opens a quote"),
-        ('id,text\n1,"Best" ever\n', {}, "1|Best ever", "quotation marks are dropped"),
+        ('id,text\n1,"Best" ever\n', {}, "1|Best ever", "quotation marks are lost"),
         ('id,text\n1,"Hello\nThanks, Bob"\n2,5" wide\n', {}, "1|Hello\nThanks, Bob", ""),
-        ("id,text,\n1,a,\n2,b\n3,c,,\n", {}, "1|a||", ""),
-        ("id, text\n1, a\n", {}, "1| a", ""),
+        ("id,text,\n1,a,\n2,b\n", {}, "1|a|", ""),
+        ("id,text\n1,a,\n2,b,\n", {}, "1|a|", ""),
+        ('id, text\n1, "a"\n', {}, "1|a", ""),
         ("text\ntext\na\n", {"header_row": 2}, "a", ""),
         ("Good, but late\n", {"has_header": False, "delimiter": "\t"}, "Good, but late", ""),
         ('id\ttext\n1\t"Best\n2\t27"\n', {"has_quotes": False}, '1|"Best', ""),
     ],
 )
-def test_only_a_doubtful_reading_gets_a_note(tmp_path: Path, content: str, options: Any, first: str, said: str):
+def test_only_an_ambiguous_table_has_a_doubt(tmp_path: Path, content: str, options: Any, first: str, said: str):
     table = table_of(tmp_path, content, **options)
-    assert "|".join(next(table.rows())) == first
-    assert said in " ".join(table.notes) if said else table.notes == []
+    assert "|".join(cells_of(table)[0]) == first
+    assert said in " ".join(map(str, table.doubts)) if said else table.doubts == []
 
 
 def test_a_job_without_a_layout_keeps_the_header_with_which_it_started(tmp_path: Path):
@@ -164,7 +180,7 @@ def test_numbers_follow_the_decimal_mark_of_the_file(tmp_path: Path):
 
 def test_json_lines_keep_their_text(tmp_path: Path):
     table = table_of(tmp_path, '{"n":1.10,"text":["é"]}\r\n\n{}'.encode("utf-16"), "in.jsonl")
-    assert [*table.rows()] == [["1.1", '["é"]'], ["", ""]]
+    assert cells_of(table) == [["1.1", '["é"]'], ["", ""]]
     added = '"response": "=1", "error": null}\n'
     assert written(table, "=1").decode() == f'{{"n":1.10,"text":["é"], {added}{{{added}'
 
@@ -209,10 +225,11 @@ def test_placeholders_are_filled_once_and_other_braces_stay(prompt: str, filled:
         *((each, True) for each in ("{Customer's view}", "{Q2: Why?}", "{2024}", '{Is it "good"?}', '{"review"}')),
         *((each, True) for each in ("{{review}}", "{review", "review}", "[Review]", "$review", "｛review｝")),
         *((each, False) for each in ('{"a": 1}', "{'a': 1}", "{}", "{...}", "\\d{4}", "{{name}}", "the review")),
+        *((each, False) for each in ("{yes|no}", "{mood: text, stars: number}", "<review>a</review>")),
     ],
 )
-def test_what_resembles_a_placeholder_gets_one_note(text: str, is_doubtful: bool):
-    assert len(PromptTemplate(f"{{#2}} {text}", COLUMNS).notes) == is_doubtful
+def test_what_resembles_a_placeholder_is_one_doubt(text: str, is_doubtful: bool):
+    assert len(PromptTemplate(f"{{#2}} {text}", COLUMNS).doubts) == is_doubtful
 
 
 @pytest.mark.parametrize(
@@ -232,20 +249,25 @@ def test_a_wrong_placeholder_is_explained(prompt: str, said: str):
 
 
 @pytest.mark.parametrize(
-    ("rows", "prompt", "said"),
+    ("rows", "prompt", "skipped", "said"),
     [
-        (",kg a,1 b,2.5", "{#2}", "units"),
-        ("a,1 b,2 Summe:,3", "{#1}", "totals"),
-        ("a,1 b,2 Total,$3", "{#2}", "totals"),
-        (",kg a,1 b,2.5", "{#1}", ""),
-        ("a,b,n/a c,d,1 e,f,2", "{#1}", ""),
-        ("a,1 b,2 Totally,3", "{#1}", ""),
+        (";kg a;1 b;2.5", "{n}", (), "row 2 of in.csv looks like units"),
+        (";$ a;1 b;2.5", "{n}", (), "--skip-row 2"),
+        (";kg a;1 b;2.5", "{name}", (), ""),
+        ("a;n/a c;1 e;2", "{name}", (), ""),
+        ("a;1.000,5 b;2 Summe:;1.002,50", "{name}", (4,), ""),
+        ("a;4 b;-1 Subtotal;3 c;5 d;1 Subtotal;6 Total;$9", "{n}", (4, 7, 8), ""),
+        ("a;1 b;2 Total;4", "{name}", (), "row 4 of in.csv looks like totals"),
+        ("a;1 b;2 ;3", "{n}", (), "looks like totals"),
+        ("a;1 Total;7 b;2", "{name}", (), ""),
+        ("a;1 b;2 Totally;3", "{name}", (), ""),
     ],
 )
-def test_units_and_totals_get_a_note_if_they_are_sent(rows: str, prompt: str, said: str):
-    cells = [row.split(",") for row in rows.split()]
-    notes = edge_notes(cells, PromptTemplate(prompt, cells[0]), "in.csv")
-    assert [f"looks like {said}" in note for note in notes] == [True] * bool(said)
+def test_totals_are_skipped_if_they_add_up(tmp_path: Path, rows: str, prompt: str, skipped: Any, said: str):
+    (tmp_path / COPY_NAME).write_text("\n".join(["name;n", *rows.split()]), encoding="utf-8")
+    job = TableJob(str(tmp_path), "in.csv", "", "utf-8", True, prompt, (), False, "")
+    assert checked_table(job, doubts := list[BadInput]()).skipped_rows == skipped
+    assert [said in str(each) for each in doubts] == [True] * bool(said)
 
 
 @pytest.mark.parametrize(
@@ -256,6 +278,7 @@ def test_units_and_totals_get_a_note_if_they_are_sent(rows: str, prompt: str, sa
         ('{"topic": "string"}', "neither a type nor properties"),
         ('{"properties": {"a": {"type": "strng"}}}', "cannot be used"),
         ('{"properties": {"a": {}}, "required": ["b"]}', "requires 'b'"),
+        ('{"properties": {"a": {"type": "array", "uniqueItems": "yes"}}}', "that keyword"),
     ],
 )
 def test_a_bad_schema_is_refused(schema: str, said: str):

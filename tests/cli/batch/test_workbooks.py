@@ -18,6 +18,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.cli.batch.tables import RowResult, TableLayout
 from meshinfer.cli.batch.workbook_table import WorkbookTable, store_sheet
 from meshinfer.documents import workbook_process
+from tests.cli.batch.test_tables import cells_of
 from tests.cli.batch.workbooks import ods, xlsx, zipped
 from tests.outside_tools import installed_packages, required_program
 
@@ -35,9 +36,9 @@ def _one_process() -> Iterator[None]:
 
 def table_of(directory: Path, file: bytes, sheet: str = "") -> WorkbookTable:
     (copy := directory / "input").write_bytes(file)
-    notes = store_sheet(copy, "in", sheet, {"text"}, TableLayout())
+    doubts = store_sheet(copy, "in", sheet, {"text"}, TableLayout())
     table = WorkbookTable(copy, "in", {"text"}, TableLayout(), has_header=True)
-    table.notes += notes
+    table.doubts += doubts
     return table
 
 
@@ -57,12 +58,35 @@ def test_excel_cells_are_read_as_displayed_and_get_results_beside_them(tmp_path:
     <mergeCells><mergeCell ref="A1:C1"/><mergeCell ref="A4:A9"/></mergeCells>"""
     table = table_of(tmp_path, xlsx(Data=sheet))
     rows = [["~~Sales~~", "4-Mar-26", ""], ["~~Sales~~", "10^3", "TRUE"]]
-    assert [*table.rows()] == rows
-    assert all(each in " ".join(table.notes) for each in ("in row 3", "read too: 1", "The first is in C4"))
+    assert cells_of(table) == rows
+    assert all(each in " ".join(table.notes) for each in ("in row 3", "read too: 1"))
+    assert ["formula in C4" in each.what for each in table.uncomputed_in([2], ())] == [True]
+    assert table.uncomputed_in([0, 1], ()) == table.uncomputed_in([2], [4]) == []
     result = written(table)
-    assert [*table_of(tmp_path, result).rows()] == [[*rows[0], RESPONSE, "1", ""], [*rows[1], RESPONSE, "2", ""]]
+    assert cells_of(table_of(tmp_path, result)) == [[*rows[0], RESPONSE, "1", ""], [*rows[1], RESPONSE, "2", ""]]
     saved = zipfile.ZipFile(io.BytesIO(result)).read("xl/Data.xml")
     assert (saved.count(b"<f>"), b'<autoFilter ref="A3:F5"/>' in saved) == (2, True)
+
+
+def test_the_totals_row_of_an_excel_table_is_neither_read_nor_written(tmp_path: Path):
+    file = io.BytesIO(xlsx(Data=[["text"], ["a"], ["b"], ["Count"]]))
+    with zipfile.ZipFile(file, "a") as archive:
+        relation = '<Relationship Id="t" Type="x/table" Target="table.xml"/>'
+        archive.writestr("xl/_rels/Data.xml.rels", f"<Relationships>{relation}</Relationships>")
+        columns = '<tableColumns><tableColumn id="1" name="text" totalsRowLabel="Count"/></tableColumns>'
+        archive.writestr(
+            "xl/table.xml", f'<table ref="A1:A4" totalsRowCount="1"><autoFilter ref="A1:A3"/>{columns}</table>'
+        )
+    table = table_of(tmp_path, file.getvalue())
+    assert [*table.rows()] == [(2, ["a"]), (3, ["b"])]
+    # Release 0.9.0 stored no totals rows, so its jobs have a result for this one.
+    stored = tmp_path / "sheet.json"
+    stored.write_text(stored.read_text(encoding="ascii").replace(', "totals_rows": [3]', ""), encoding="ascii")
+    earlier = WorkbookTable(tmp_path / "input", "in", {"text"}, TableLayout(), has_header=True)
+    assert len(cells_of(earlier)) == 3
+    for result in (zipfile.ZipFile(io.BytesIO(written(each))) for each in (table, earlier)):
+        assert (b'"B3"' in result.read("xl/Data.xml"), b'"B4"' in result.read("xl/Data.xml")) == (True, False)
+        assert b'ref="A1:D4" totalsRowCount="1"><autoFilter ref="A1:D3"' in result.read("xl/table.xml")
 
 
 def test_repeated_rows_and_cells_get_their_own_results(tmp_path: Path):
@@ -74,7 +98,7 @@ def test_repeated_rows_and_cells_get_their_own_results(tmp_path: Path):
     <t:table-row t:number-rows-repeated="1048572">{empty}</t:table-row>"""
     table = table_of(tmp_path, written(table_of(tmp_path, ods(sheet))))
     assert table.columns == ["text", "", "response", "n", "error"]
-    assert [row[:4] for row in table.rows()] == [
+    assert [row[:4] for row in cells_of(table)] == [
         ["a b", "a b", RESPONSE, "1"],
         ["a b", "a b", RESPONSE, "2"],
         ["-3.00", "", RESPONSE, "3"],
@@ -83,12 +107,12 @@ def test_repeated_rows_and_cells_get_their_own_results(tmp_path: Path):
 
 def test_a_text_with_the_wrong_type_is_read(tmp_path: Path):
     sheet = '<sheetData><row><c><v>text</v></c></row><row><c t="inlineStr"><v>007</v></c></row></sheetData>'
-    assert [*table_of(tmp_path, xlsx(Data=sheet)).rows()] == [["007"]]
+    assert cells_of(table_of(tmp_path, xlsx(Data=sheet))) == [["007"]]
 
 
 def test_a_response_that_exceeds_a_cell_is_marked(tmp_path: Path):
     result = written(table_of(tmp_path, xlsx(Data=[["text"], ["a"]])), "\0\ud800" + "b" * 40_000)
-    ((_, response, _, error),) = table_of(tmp_path, result).rows()
+    ((_, response, _, error),) = cells_of(table_of(tmp_path, result))
     assert (len(response), error[:3]) == (32_767, "cut")
 
 
@@ -96,7 +120,7 @@ def test_a_response_that_exceeds_a_cell_is_marked(tmp_path: Path):
 def test_the_first_visible_sheet_with_the_columns_is_the_default(tmp_path: Path, sheet: str, cell: str):
     file = xlsx(Hidden=[["text"], ["a"]], Cover=[["about"], ["b"]], Data=[["text"], ["c"]], Last=[["text"], ["d"]])
     table = table_of(tmp_path, file, sheet)
-    assert ([*table.rows()], "not 'Cover' and 'Last'" in " ".join(table.notes)) == ([[cell]], not sheet)
+    assert (cells_of(table), "also suits 'Last'" in str(table.doubts)) == ([[cell]], not sheet)
 
 
 MANY_CELLS = '<t:table-row t:number-rows-repeated="99"><t:table-cell t:number-columns-repeated="16000"/>'
@@ -156,7 +180,7 @@ def test_libreoffice_shows_the_same_cells_and_the_results(tmp_path: Path, saved_
     subprocess.run([sys.executable, "-c", OPENPYXL, installed_packages("openpyxl"), file], check=True)
     file = converted(file, saved_as) if saved_as else file
     table = table_of(tmp_path, file.read_bytes())
-    assert [*table.rows()] == [
+    assert cells_of(table) == [
         ["Sales", "Größe\npasst", "04.03.2026", "25.6%", "007", "14" if saved_as else ""],
         ["Sales", "=no formula", "01.12.2026", "-100.0%", "012", "24" if saved_as else ""],
     ]

@@ -1,0 +1,127 @@
+"""Finds the signs that the records of a CSV file are split or merged wrongly. Pure.
+
+Each sign is judged against the table's own habits. Some programs end each row with a delimiter, omit the last empty
+cells, or put a space after a delimiter.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.batch.tables import is_filled
+
+_QUOTE_IT = "put that text in quotes, or set --delimiter"
+_DOUBTS = {
+    "merged": ("opens a quote around lines that look like rows", "add --no-quotes if they are rows"),
+    "stray": ("has text after a closing quote, so its quotation marks are lost", "add --no-quotes if they are text"),
+    "more": ("has more cells than {first}, so a text may be cut at a delimiter", _QUOTE_IT),
+    "spaced": ("has a cell that begins with a space, so a text may be cut at a delimiter", _QUOTE_IT),
+    "fewer": (
+        "has fewer cells than {first}, so a text may be cut at a line break",
+        "put that text in quotes, or add the missing cells",
+    ),
+}
+_HABIT_SHARE = 0.1
+"""The share of rows that may be exceptions. More short rows, or fewer without a leading space, show a habit."""
+_REGULAR_ROWS = 20
+"""So many rows show that a table quotes its delimiters, or always fills its last cell. Fewer could be chance."""
+_QUOTED = re.compile(r'"[^"]*"')
+
+
+class RecordCheck:
+    """Takes the records below `first`, which is the header or the first row. `options` are those of `csv.reader`."""
+
+    def __init__(self, first: Sequence[str], options: dict[str, Any]) -> None:
+        self._first, self._options = first, options
+        self._named = max((number for number, name in enumerate(first, 1) if name.strip()), default=0)
+        self._lines: dict[str | int, int] = {}
+        """The first line with each sign, and with each number of cells."""
+        self._signs, self._widths = Counter[str](), Counter[int]()
+        self._previous_width = len(first)
+        self._writes_empty_ends = False
+        self._quoting_rows = 0
+        self._continues_sentence = False
+        """Whether a cell that begins with a space goes on in lower case."""
+
+    def add(self, line: int, cells: Sequence[str], texts: Sequence[str]) -> None:
+        """Check a record, given the number of its first line, its cells and its raw lines."""
+        if not is_filled(cells):
+            return
+        sign = self._sign(cells, texts)
+        if sign:
+            self._signs[sign] += 1
+            self._lines.setdefault(sign, line)
+        if sign in ("", "spaced"):
+            self._widths[len(cells)] += 1
+            self._lines.setdefault(len(cells), line)
+        self._quoting_rows += self._options["delimiter"] in "".join(cells)
+        self._previous_width = len(cells)
+        self._writes_empty_ends |= len(cells) <= self._named and not cells[-1]
+
+    def doubts(self, name: str, first: str) -> list[BadInput]:
+        """One doubt for each kind of sign. `first` is what the first row is called."""
+        signs, lines, widths = self._signs.copy(), dict(self._lines), self._widths
+        usual = max(len(self._first), max(sorted(widths), key=widths.__getitem__, default=0))
+        short = sum(count for width, count in widths.items() if width < self._named)
+        omits_empty_ends = not self._writes_empty_ends and short >= max(2, _HABIT_SHARE * widths.total())
+        for width, count in widths.items():
+            if sign := "more" if width > usual else "fewer" if width < self._named and not omits_empty_ends else "":
+                signs[sign] += count
+                lines[sign] = min(lines[width], lines.get(sign, lines[width]))
+        # A cut hides only in a row that lacks its quotes and also omits an empty last cell.
+        full_rows = 0 if self._writes_empty_ends or short else widths.total()
+        is_regular = max(self._quoting_rows, full_rows) >= _REGULAR_ROWS and not self._continues_sentence
+        if is_regular or signs["spaced"] >= max(3, (1 - _HABIT_SHARE) * widths.total()):
+            del signs["spaced"]
+        # With a single column, every line of a multi-line cell looks like a merged row.
+        if len(self._first) == 1 and signs["merged"] > 2:
+            del signs["merged"]
+        return [
+            BadInput(
+                f"line {lines[sign]} of {name}{f', like {signs[sign] - 1:,} more,' * (signs[sign] > 1)} "
+                + what.format(first=first),
+                do=do,
+            )
+            for sign, (what, do) in _DOUBTS.items()
+            if signs[sign]
+        ]
+
+    def _sign(self, cells: Sequence[str], texts: Sequence[str]) -> str:
+        """The key in `_DOUBTS` of what this record shows by itself, or else ""."""
+        delimiter, first = self._options["delimiter"], self._first
+        if len(texts) > 1:
+            between_cells = re.compile(re.escape(delimiter) + "(?! )" * (not self._options["skipinitialspace"]))
+            are_rows = [len(between_cells.findall(line)) >= len(first) - 1 for line in texts if line.strip()]
+            # Several lines that each have a full row's delimiters are probably rows that a stray quote has merged.
+            if sum(are_rows) >= max(2, len(are_rows) / 2):
+                return "merged"
+        elif '"' in texts[0]:
+            try:
+                next(csv.reader(texts, strict=True, **self._options))
+            except csv.Error:
+                return "stray"
+        if is_filled(cells[len(first) :]):
+            return "more"
+        if is_prose(cells) and not is_prose(first) and (spaced := self._spaced_cells("".join(texts))):
+            self._continues_sentence |= any(cell[1].islower() for cell in spaced)
+            return "spaced"
+        # The rest of a text that a line break has cut fits into the cells that the row above it lacks.
+        fits_above = len(cells) < self._named and self._previous_width + len(cells) - 1 <= len(first)
+        return "fewer" if fits_above and any(map(str.isalpha, cells[0])) else ""
+
+    def _spaced_cells(self, record: str) -> list[str]:
+        """The unquoted cells that begin like the rest of a sentence. One with spaces at both ends is only padded."""
+        delimiter = self._options["delimiter"]
+        unquoted = record if self._options["quoting"] == csv.QUOTE_NONE else _QUOTED.sub("q", record)
+        cells = unquoted.rstrip("\r\n").split(delimiter)[1:] if delimiter in ",;" else []
+        return [cell for cell in cells if cell.startswith(" ") and not cell.endswith(" ")]
+
+
+def is_prose(cells: Sequence[str]) -> bool:
+    """Whether a space follows one of the delimiters, as in a sentence."""
+    return any(cell.startswith(" ") for cell in cells[1:])
