@@ -1,6 +1,7 @@
 """Finds the rows of a table that are no data: units below the header, and totals. Pure.
 
-A row is known to be totals if its label says so and its numbers add up. With only one of these signs, it is a doubt.
+A row is known to be totals if its label says so and its numbers add up. A longer label, which could be a name,
+also needs an empty cell. A last row with fewer signs is a doubt.
 """
 
 from __future__ import annotations
@@ -62,13 +63,13 @@ def totals_rows(rows: Iterator[NumberedRow], name: str) -> tuple[list[int], dict
         )
         is_labelled = len(label.split()) <= _LABEL_WORDS and bool(_TOTAL.search(label))
         has_gap = any(before.strip() and not cell.strip() for before, cell in zip(above, cells, strict=False))
-        is_doubtful = False
-        if adds_up and is_labelled:
+        is_exact, is_doubtful = bool(_TOTAL.fullmatch(label)), False
+        if adds_up and (is_exact or (is_labelled and has_gap)):
             found.append(number)
             section.clear()
             continue
         if count > 1 and len(cells) > 1:
-            is_doubtful = bool(_TOTAL.fullmatch(label)) or (has_gap and (adds_up or is_labelled))
+            is_doubtful = is_exact or adds_up + is_labelled + has_gap > 1
         count, above = count + 1, cells
         for key, value in amounts.items():
             whole[key] += value

@@ -25,6 +25,7 @@ from meshinfer.cli.batch import folder, preview, submission, waiting
 from meshinfer.cli.batch.jobs import _jobs_directory
 from meshinfer.cli.batch.submission import BatchApi
 from meshinfer.cli.batch.waiting import _progress_text, _RowClock
+from meshinfer.transport.home_lock import note_api, one_agent
 from tests.api.api_server import MODEL, Server, running
 from tests.cli.batch.workbooks import xlsx
 from tests.cli.document_files import pages, write_files
@@ -222,6 +223,17 @@ async def test_a_laptop_without_the_input_collects_by_the_id(desk: Desk, tmp_pat
     texts = {each["custom_id"]: each["response"]["body"]["choices"][0]["message"]["content"] for each in rows}
     assert texts == {"0": "fine", "2": "fine"}
     assert (await desk.batch("collect")).exit_code == 0, "the batch stays for its own laptop"
+
+
+async def test_a_client_s_key_runs_a_batch_at_the_agent_of_its_home(desk: Desk):
+    key = (await desk.server.http("POST", "/keys", json={"name": "ann"})).json()["key"]
+    arguments = ["batch", MODEL, str(desk.file), "{text}", "--home", str(desk.home), "--api-key", key]
+    desk.home.mkdir()
+    with one_agent(desk.home):
+        note_api(desk.home, desk.server.url)
+        result = await trio.to_thread.run_sync(CliRunner().invoke, app, arguments)
+    assert result.exit_code == 0, result.output
+    assert desk.results()[3] == "3;gut;fine;"
 
 
 async def test_removing_a_key_with_a_batch_needs_a_confirmation(desk: Desk):

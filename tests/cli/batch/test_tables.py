@@ -260,6 +260,7 @@ def test_a_wrong_placeholder_is_explained(prompt: str, said: str):
         ("a;1 b;2 Total;4", "{name}", (), "row 4 of in.csv looks like totals"),
         ("a;1 b;2 ;3", "{n}", (), "looks like totals"),
         ("a;1 Total;7 b;2", "{name}", (), ""),
+        ("a;1 b;2 Total-Oil;3 c;4", "{name}", (), ""),
         ("a;1 b;2 Totally;3", "{name}", (), ""),
     ],
 )
