@@ -232,7 +232,8 @@ def run_batch(
         if folder:
             doubts += folder.check(text)
         else:
-            doubts += store_sheet(copy, job.name, sheet or "", names_in(text), layout) if has_sheets else []
+            for note in store_sheet(copy, job.name, sheet or "", names_in(text), layout) if has_sheets else ():
+                warn(note)
             show_preview(job := checked_table(job, doubts))
         provided = cache(lambda: BatchMesh.provided(api, home, api_key))
         earlier = None if trial_rows else unfinished_twin(job, home_or_default(home), provided)

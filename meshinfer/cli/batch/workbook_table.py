@@ -18,7 +18,6 @@ from meshinfer.cli.batch.header import SAMPLE_ROWS, header_doubts, header_index,
 from meshinfer.cli.batch.tables import NumberedRow, RowResult, TableLayout, added_names, is_filled, padded
 from meshinfer.cli.batch.template import plain_name
 from meshinfer.cli.conversation.attachments import file_content
-from meshinfer.cli.output.terminal import warn
 
 if TYPE_CHECKING:
     from meshinfer.documents.workbook import CellValue, WorkbookSheet
@@ -45,10 +44,8 @@ def is_workbook(copy: Path, name: str) -> bool:
     return is_old or start == b"PK\x03\x04"
 
 
-def store_sheet(copy: Path, name: str, chosen: str, wanted: Collection[str], layout: TableLayout) -> list[BadInput]:
-    """Store the chosen sheet, or else the first whose header matches the most placeholders.
-
-    Returns the doubt about that choice if another sheet matches as well.
+def store_sheet(copy: Path, name: str, chosen: str, wanted: Collection[str], layout: TableLayout) -> list[str]:
+    """Store the chosen sheet, or else the first whose header matches the most placeholders. Returns notes for the user.
 
     Raises:
         BadInput: the workbook cannot be read, or has no such sheet.
@@ -68,16 +65,8 @@ def store_sheet(copy: Path, name: str, chosen: str, wanted: Collection[str], lay
     if sheet.width > _MOST_WIDTH:
         raise BadInput(f"{name} has no room for further columns", do="clear or unmerge its last columns")
     copy.with_name(_SHEET_NAME).write_text(json.dumps(vars(sheet)), encoding="ascii")
-    others, highest = (
-        [each for each in visible if each.name != best and not chosen],
-        max(map(merit, visible), default=0),
-    )
-    if rivals := [repr(each.name) for each in others if merit(each) == highest]:
-        what = f"only the sheet {best!r} of {name} is read, but the prompt also suits {format_list(rivals)}"
-        return [BadInput(what, do="choose one with --sheet")]
-    if others:
-        unread = format_list([repr(each.name) for each in others])
-        warn(f"Only the sheet {best!r} of {name} is read, not {unread}. --sheet chooses another.")
+    if not chosen and (others := [repr(each.name) for each in visible if each.name != best]):
+        return [f"Only the sheet {best!r} of {name} is read, not {format_list(others)}. --sheet chooses another."]
     return []
 
 

@@ -36,9 +36,9 @@ def _one_process() -> Iterator[None]:
 
 def table_of(directory: Path, file: bytes, sheet: str = "") -> WorkbookTable:
     (copy := directory / "input").write_bytes(file)
-    doubts = store_sheet(copy, "in", sheet, {"text"}, TableLayout())
+    notes = store_sheet(copy, "in", sheet, {"text"}, TableLayout())
     table = WorkbookTable(copy, "in", {"text"}, TableLayout(), has_header=True)
-    table.doubts += doubts
+    table.notes += notes
     return table
 
 
@@ -120,7 +120,7 @@ def test_a_response_that_exceeds_a_cell_is_marked(tmp_path: Path):
 def test_the_first_visible_sheet_with_the_columns_is_the_default(tmp_path: Path, sheet: str, cell: str):
     file = xlsx(Hidden=[["text"], ["a"]], Cover=[["about"], ["b"]], Data=[["text"], ["c"]], Last=[["text"], ["d"]])
     table = table_of(tmp_path, file, sheet)
-    assert (cells_of(table), "also suits 'Last'" in str(table.doubts)) == ([[cell]], not sheet)
+    assert (cells_of(table), "not 'Cover' and 'Last'" in " ".join(table.notes)) == ([[cell]], not sheet)
 
 
 MANY_CELLS = '<t:table-row t:number-rows-repeated="99"><t:table-cell t:number-columns-repeated="16000"/>'
