@@ -70,6 +70,8 @@ class RequestHeader:
     """The node at which a laptop's owner sent the request. Empty for a client's key, and if it is unknown."""
     cleared_at: Stamp | None = None
     """Set only by release 0.9.0 and earlier: the latest clear before the request arrived (`CacheRules.erased_at`)."""
+    needs_sender: bool = False
+    """Whether a batch names a private model. Another origin then only waits, and the sender takes the batch back."""
 
     @property
     def handle(self) -> str:

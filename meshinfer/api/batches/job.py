@@ -255,7 +255,7 @@ class BatchJob:
             async for lines in groups:
                 total += len(lines)
                 if len(names) < _MOST_MODELS:
-                    names |= dict.fromkeys(await self._account.in_thread(_models_in, lines))
+                    names |= dict.fromkeys(await self._account.in_thread(models_in, lines))
         if total > _MAX_LINES:
             return "too_many_requests", f"the file has {total} requests, and a batch has at most {_MAX_LINES}"
         if not total:
@@ -510,7 +510,7 @@ class BatchJob:
         self._writer.end(outcome, msgspec.msgpack.encode(last))
 
 
-def _models_in(lines: Sequence[tuple[int, bytes]]) -> list[str]:
+def models_in(lines: Sequence[tuple[int, bytes]]) -> list[str]:
     names: list[str] = []
     for _, line in lines:
         # Skip a malformed line here. Its error is reported when the line runs.

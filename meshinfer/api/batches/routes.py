@@ -19,7 +19,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.batches.files import FILE_ID, UploadedFiles, copy_seconds, unknown_object
-from meshinfer.api.batches.job import READ_PARTS, WINDOW_SECONDS, BatchHead, lines_in
+from meshinfer.api.batches.job import READ_PARTS, WINDOW_SECONDS, BatchHead, lines_in, models_in
 from meshinfer.api.batches.lines import ENDPOINTS, LineParser, endpoint_of
 from meshinfer.api.batches.objects import (
     BATCH,
@@ -39,7 +39,7 @@ from meshinfer.api.http.budget import RequestAccount, account_of
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.http.validation import shown, validated
-from meshinfer.api.naming.model_lookup import known_model
+from meshinfer.api.naming.model_lookup import known_model, names_in
 from meshinfer.api.parameters.request_fields import Int, Tolerant, allows_storing, without_nulls
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import Forbidden, MeshinferError, NoRoom, NotFound, PeerLost, QueueFull, Refused
@@ -48,6 +48,7 @@ from meshinfer.serving.detached.journal import Value
 from meshinfer.serving.detached.ownership import DataRights
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest
+from meshinfer.wire.model_records import PRIVATE
 
 _MAX_RUNNING = 32
 """Maximum number of running batches on a node, of which a client's key may have half. Each holds 40 requests in memory."""
@@ -206,6 +207,7 @@ class BatchesApi(Endpoints):
             body.metadata,
             *await self._first_model(endpoint, content, account_of(request)),
         )
+        needs_sender = await self._names_private_model(content, account_of(request))
         running = self._requests.store.running()
         if len(running) >= _MAX_RUNNING or (
             key_id and sum(each.header.client_key_id == key_id for each in running) >= _MAX_RUNNING // 2
@@ -219,9 +221,25 @@ class BatchesApi(Endpoints):
         header = RequestHeader(
             SessionId(request.state.request_id), BATCH, key_id, "", life, WINDOW_SECONDS + LIFE_SECONDS
         )
+        header = replace(header, needs_sender=needs_sender)
         self._requests.start(header, {"input": [content]}, None, is_copied=True, event=msgspec.msgpack.encode(head))
         await self._secure(header)
         return JSONResponse(batch_object(await self._batch(f"batch_{header.request_id}", key_id)))
+
+    async def _names_private_model(self, content: Value, account: RequestAccount) -> bool:
+        names = names_in(self._backend)
+
+        def is_private(name: str) -> bool:
+            with suppress(MeshinferError):
+                return bool((model := names.resolve(name)) and model.is_private)
+            return False
+
+        if any(each.kind == PRIVATE for each in names.own_models()):
+            async with aclosing(lines_in(self._requests, content, account)) as groups:
+                async for lines in groups:
+                    if await account.in_thread(any, map(is_private, {*await account.in_thread(models_in, lines)})):
+                        return True
+        return False
 
     async def _first_model(self, endpoint: str, content: Value, account: RequestAccount) -> tuple[str, str]:
         """The name and the id of the first line's model. The id is empty if the mesh lacks it."""

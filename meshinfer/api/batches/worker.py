@@ -79,6 +79,10 @@ class BatchWorker:
         return ""
 
     async def _send(self, batch: RequestHeader, request_id: str, path: str, body: bytes) -> tuple[int, bytes]:
+        # After a takeover, the lines must reach neither this owner's private models, nor a namesake of the sender's.
+        is_of_other_laptop = self._requests.rights(batch, "") < DataRights.OWN
+        if batch.needs_sender and is_of_other_laptop:
+            return 503, b'{"error":{"message":"the laptop with its private model is away","code":"peer_lost"}}'
         role = ApiRole.GUEST if batch.client_key_id else ApiRole.OWNER
         headers = {"host": "localhost", "content-length": str(len(body)), "user-agent": "batch"}
         scope = {
@@ -94,8 +98,7 @@ class BatchWorker:
                 "request_id": request_id,
                 "client_key_id": batch.client_key_id,
                 "role": role,
-                # After a takeover, the lines must not reach the private models of this laptop's owner.
-                "is_of_other_laptop": self._requests.rights(batch, "") < DataRights.OWN,
+                "is_of_other_laptop": is_of_other_laptop,
                 "priority": BATCH_PRIORITY,
             },
         }

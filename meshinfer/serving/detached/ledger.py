@@ -237,6 +237,10 @@ class CopyLedger:
             copy = self._accept(copy, view)
             if copy.is_origin:
                 return JournalAck("outdated")
+        is_sender = header.needs_sender and header.laptop_id == view.node_id
+        if is_sender and not (update.is_ended or view.is_leaving or view.is_departing):
+            self._take_over(copy, copy.version.epoch, view, (peer,))
+            return JournalAck("outdated")
         if peer not in self.peers or (update.has_resigned and copy.journal.usable == update.length):
             self.seek_origin(copy)
         self.effects.append(CopyEffect("changed", copy))

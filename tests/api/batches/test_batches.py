@@ -371,3 +371,20 @@ async def test_a_name_that_a_batch_uses_is_not_deleted(tmp_path: Path, name: str
         assert (await server.http("DELETE", "/models/spare")).status_code == 200
         await server.http("DELETE", f"/v1/batches/{batch.id}")
         assert (await server.http("DELETE", f"/models/{name}")).status_code == 200
+
+
+async def test_a_batch_of_a_private_model_waits_for_its_sender_and_uses_no_namesake(tmp_path: Path):
+    async with room(tmp_path) as nodes:
+        (sender, other), network = nodes.servers, nodes.cluster.network
+        for server, is_private in ((other, False), (sender, True)):
+            made = {"model": "diary", "from": MODEL, "private": is_private, "stream": False}
+            assert (await server.http("POST", "/api/create", json=made)).status_code == 200
+        sender.backend.script = Script("Paris.", silent_after_tokens=1)
+        batch = await submit(sender, f"{line('first')}\n{line('second', ASK | {'model': 'diary'})}".encode())
+        await when(other, batch, lambda now: now.status == "in_progress")
+        network.cut(*([each.node_id] for each in nodes.cluster.nodes))
+        await when(other, batch, lambda now: "private model" in (now.to_dict()["waiting_for"] or ""))
+        sender.backend.script = Script("Paris.")
+        network.heal()
+        assert (await when(sender, batch)).request_counts.completed == 2
+        assert not other.backend.requests
