@@ -16,7 +16,7 @@
     mesh-name  "name"       the mesh has the host name `label` (`wire.mesh_name`)
     namesake   a model id   several models have this id, and here it means `model_id`; derived, and never stored
 
-Of two records with the same kind and key, the later one wins. A name or key without `model_id` and `label` is a tombstone.
+Of two records with the same kind and key, the later one wins. A name without `model_id`, or a key without `label`, is a tombstone.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 RECORDS = "model-records"
 OWN, PRIVATE, PULLED, UNLISTED, DELETION = "own", "private", "pulled", "unlisted", "deletion"
 OWN_KINDS = (OWN, PRIVATE)
+BY_OTHER = "by another laptop"
+"""The label of a tombstone for an `own` model that its maker has not deleted."""
 LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
 KEEP_ALIVE = "keep-alive"
 LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY, KEEP_ALIVE)

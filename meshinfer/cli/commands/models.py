@@ -455,12 +455,13 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
     from meshinfer.mesh.address_book import FILE_NAME, AddressBook
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.disk import disk_errors
-    from meshinfer.serving.records.files import stamped, write_records
+    from meshinfer.serving.records.files import attributed, stamped, was_received, write_records
 
     place = home_or_default(home)
     names, whole = _model_to_delete(model, home, api_key)
     resolved = whole or MeantModel(parse_model_name(model))
     model, (records, frees_weights) = resolved.pulled_as or resolved.name, names.after_removal(resolved)
+    is_of_other = resolved.own is not None and was_received(place, resolved.own)
     if frees_weights and (api := api_of(place)):
         _require_no_batch(api, api_key, model, resolved.model_id)
     update_selected(None, home)  # update the agent first: an outdated agent would not delete the copies on other nodes
@@ -480,10 +481,12 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
             _delete_without_agent(place, resolved.model_id) if frees_weights and (is_here or not resolved.own) else ()
         )
         with disk_errors(place):
-            write_records(place, stamped(records, names.records))
+            write_records(place, stamped(attributed(place, records), names.records))
         remains = [{"node_name": "this node", "what": what} for what in left]
         others = None if frees_weights else names.other_names(resolved)
     err.print(f"Deleted {model}." + (f" Its weights stay for {', '.join(others)}." if others else ""), soft_wrap=True)
+    if is_of_other:
+        err.print("The laptop that made it keeps it as a private model.", soft_wrap=True)
     for each in remains:
         err.print(printable(f"Still on {each['node_name']}: {each['what']}."), markup=False, soft_wrap=True)
     if not api and AddressBook(place / FILE_NAME).entries():

@@ -16,12 +16,7 @@ from pathlib import Path
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.disk import paths_like
 from meshinfer.system.files import read_state, remove, write_atomically
-from meshinfer.wire.model_records import (
-    OWN,
-    PRIVATE,
-    PULLED,
-    ModelRecord,
-)
+from meshinfer.wire.model_records import BY_OTHER, OWN, PRIVATE, PULLED, ModelRecord
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +56,17 @@ def write_records(home: Path, records: Iterable[ModelRecord], *, is_received: bo
 def was_received(home: Path, record: ModelRecord) -> bool:
     """Whether another laptop has made this version of a user-created model. Blocks."""
     return _path_of(home, record).with_suffix(_RECEIVED_SUFFIX).exists()
+
+
+def attributed(home: Path, records: Iterable[ModelRecord]) -> list[ModelRecord]:
+    """Label each tombstone that deletes another laptop's model, so that its maker keeps a private copy. Blocks.
+
+    The maker cannot decide that alone: a model that arrived under release 0.8.0 or earlier is not marked as received.
+    """
+    return [
+        replace(each, label=BY_OTHER) if each.kind == OWN and not each.model_id and was_received(home, each) else each
+        for each in records
+    ]
 
 
 def leave_records(home: Path, kept_models: Container[str]) -> list[Path]:

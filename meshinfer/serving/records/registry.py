@@ -22,11 +22,12 @@ from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId, digest_hex
 from meshinfer.base.units import format_bytes
 from meshinfer.models.lineage import shared_id
-from meshinfer.serving.records.files import DIRECTORY, read_records, stamped, was_received, write_records
+from meshinfer.serving.records.files import DIRECTORY, attributed, read_records, stamped, was_received, write_records
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.mesh_name import NAME_KEY, MeshName
 from meshinfer.wire.model_records import (
+    BY_OTHER,
     CLIENT_KEY,
     DELETION,
     MAX_CLOCKS,
@@ -171,6 +172,8 @@ class ReplicatedRegistry(ModelRegistry):
 
     async def put(self, records: Collection[ModelRecord]) -> None:
         """Store the records and wait briefly for replication, so that a client's next request can go to any node."""
+        if any(each.kind == OWN for each in records):
+            records = await self._this_node.in_thread(partial(attributed, self._home, records))
         await super().put(records)
         if records:
             await self.agreed()
@@ -256,14 +259,17 @@ class ReplicatedRegistry(ModelRegistry):
             after = reply.continues_after
 
     async def _keep_replaced(self, received: Iterable[ModelRecord]) -> None:
-        """Make a model of this laptop private if another laptop, while apart, has given its name to a different one."""
-        for theirs in (each for each in self._newer(received).values() if each.kind == OWN and each.model_id):
+        """Make a model of this laptop private if another laptop has deleted it, or has given its name to a different one."""
+        for theirs in self._newer(received).values():
+            if theirs.kind != OWN or not (theirs.model_id or theirs.label == BY_OTHER):
+                continue
             own, private = self.find(OWN, theirs.key), self.find(PRIVATE, theirs.key)
             if not (own and own.model_id) or (private and private.model_id) or await self.made_elsewhere(own.key):
                 continue
-            if (shared_id(own.model_id), own.settings) != (shared_id(theirs.model_id), theirs.settings):
+            weights = {shared_id(each.model_id) or each.model_id for each in (own, theirs)}
+            if len(weights) > 1 or own.settings != theirs.settings:
                 await self._merge(stamped([replace(own, kind=PRIVATE)], self.records))
-                what = "another laptop has also made a model %s, so yours is now private; `meshinfer rm %s` drops yours"
+                what = "another laptop has replaced or deleted %s, so yours is now private; `meshinfer rm %s` drops it"
                 log.warning(what, own.key, own.key)
 
     def _note_clocks(self, sender: NodeId, clocks: Iterable[tuple[NodeId, int]]) -> None:

@@ -163,6 +163,18 @@ async def test_two_models_of_one_name_both_stay_when_their_laptops_meet(autojump
         assert not await second.serving.registry.made_elsewhere("notes")
 
 
+@pytest.mark.parametrize("by_maker", [True, False])
+async def test_only_its_maker_deletes_a_model_for_good(by_maker: bool, autojump_clock: MockClock):
+    async with mesh_of(2) as cluster:
+        maker, other = cluster.nodes
+        await maker.serving.registry.put([ModelRecord(OWN, "notes", cluster.model.model_id)])
+        for mark in other.home.glob("model-names/*.received") if by_maker else ():
+            mark.unlink()  # as under release 0.8.0
+        await (maker if by_maker else other).serving.registry.put([ModelRecord(OWN, "notes")])
+        assert own_models(maker) == own_models(other) == own_models(other, PRIVATE) == set()
+        assert own_models(maker, PRIVATE) == (set() if by_maker else {"notes"})
+
+
 async def test_an_update_makes_each_saved_chat_private_and_deletes_its_copies(autojump_clock: MockClock):
     async with mesh_of(2) as cluster:
         saver, other = cluster.nodes
