@@ -37,7 +37,7 @@ from meshinfer.models.modelfile import UNUSED_PARAMETERS, WEIGHTS_ONLY, Modelfil
 from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.versions import lineage_in
 from meshinfer.serving.model_files.pulls import Pull
-from meshinfer.wire.model_records import OWN, PRIVATE, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import OWN, PRIVATE, UNLISTED, ModelRecord, ModelSettings
 
 _MAX_BODY_BYTES = 2 * 1024 * 1024
 _USE_COMMAND = "run `meshinfer create NAME -f Modelfile` on the laptop that has the files"
@@ -178,6 +178,9 @@ class OwnModelsApi(Endpoints):
         is_private = base.is_private or was_private if is_private is None else is_private
         record = ModelRecord(PRIVATE if is_private else OWN, name, model_id, settings=settings, label=lineage)
         records = [ModelRecord(PRIVATE, name)] if was_private and not is_private else []
+        if (mark := registry.find(UNLISTED, model_id)) and mark.model_id and not names.is_unlisted(model_id):
+            # Another laptop hides these weights behind its private model. With this one, they would vanish here too.
+            records.append(ModelRecord(UNLISTED, model_id))
         theirs = None if is_private else await registry.made_elsewhere(name)
         if theirs and (theirs.model_id, theirs.settings) != (model_id, settings):
             do = f"change it there, choose another name, or first run `meshinfer rm {name}`"

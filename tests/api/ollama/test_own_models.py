@@ -12,6 +12,7 @@ import pytest
 
 from meshinfer.base.ids import ModelId
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
+from meshinfer.wire.model_records import UNLISTED, ModelRecord
 from tests.api.api_server import MODEL, Server, running
 from tests.api.ollama.test_client import HELLO, ask
 from tests.tools.backend import FakeBackend
@@ -122,6 +123,14 @@ async def test_weights_go_with_their_last_name(server: Server):
     assert server.backend.node_id in server.backend.models()[0].node_ids
     await ask(server, lambda client: client.delete("gpt-4o"))
     assert all(server.backend.node_id not in entry.node_ids for entry in server.backend.models())
+
+
+async def test_weights_that_another_laptop_keeps_for_a_private_model_stay_listed(server: Server):
+    await server.backend.registry.put([ModelRecord(UNLISTED, MODEL, MODEL)])
+    before = await listed(server)
+    await ask(server, lambda client: (client.copy(MODEL, "gpt-4o"), client.delete("gpt-4o")))
+    assert await listed(server) == before
+    assert server.backend.node_id in server.backend.models()[0].node_ids
 
 
 async def test_lists_have_the_pulled_name_and_chat_models_first(tmp_path: Path):
