@@ -177,7 +177,7 @@ class ModelsApi(Endpoints):
         held, names = self._backend.models(), names_in(self._backend)
         facts, found = await self._facts(held), await found_for(request, self._backend)
         away = sorted(set(nameable_models(self._backend)) - {entry.model_id for entry in held})
-        nodes = self._backend.topology().nodes
+        nodes, is_owner = self._backend.topology().nodes, not client_key_id(request)
         suggested = {} if held else {"suggested": await trio.to_thread.run_sync(suggested_model, nodes)}
         transfers = [
             {"node_id": card.node_id, "node_name": card.name, **asdict(transfer)}
@@ -190,6 +190,7 @@ class ModelsApi(Endpoints):
                 "names": [
                     {"kind": each.kind, "key": each.key, "model_id": each.model_id, "at_ms": each.at_ms}
                     for each in names.records
+                    if each.model_id or is_owner  # a deleted name may be that of a chat which is now private
                 ],
                 "transfers": transfers,
                 **({"away": away} if away else {}),

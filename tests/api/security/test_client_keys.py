@@ -148,6 +148,8 @@ async def test_a_private_model_exists_only_for_the_owner_until_it_is_shared(tmp_
         )
         await node.ask(OWNER, "POST", "/api/copy", {"source": "diary", "destination": "diary", "private": False})
         assert await seen_by(node.ann) == {(True, 200, 200), (False, 404, 404)}
+        await node.ask(OWNER, "DELETE", "/api/delete", {"model": "diary"})
+        assert "diary" not in (await node.ask(node.ann, "GET", "/models")).text
 
 
 async def test_a_new_route_is_closed_to_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
