@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import random
+from dataclasses import replace
 from typing import Any
 
 import trio
 
 from meshinfer.base.ids import ModelId
 from meshinfer.testing.clocks import shared_time
+from meshinfer.transport.mesh_key import store_roster
 from meshinfer.wire.codec import PROTOCOL_VERSION
 from tests.tools.product.history import ActionSpan, BulkDeletion, RunHistory, action, one_of
 from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, HttpReply
@@ -183,20 +185,29 @@ async def _leave(history: RunHistory, rng: random.Random) -> None:
 
 @action("owner")
 async def _update(history: RunHistory, rng: random.Random) -> None:
-    """One laptop is updated before the others, and speaks another protocol version until they follow."""
-    household = history.household
+    """A laptop is updated before the others, and speaks another protocol version until they all follow."""
+    household, updated = history.household, history.household.network.protocols
     with history.taking(rng, "update") as laptop:
         if laptop is None:
             return
-        start = shared_time()
+        start, node = shared_time(), laptop.node
         await household.quit(laptop)
-        household.network.protocols[laptop.node.node_id] = PROTOCOL_VERSION + 1
+        await node.ended.wait()
+        # Every simulated agent takes its own version for `PROTOCOL_VERSION`, so the stored ones fall behind instead.
+        assert node.roster is not None
+        behind = tuple(replace(each, protocol=PROTOCOL_VERSION - 1) for each in node.roster.roster.members)
+        store_roster(node.home, replace(node.roster.roster, members=behind))
+        updated[node.node_id] = PROTOCOL_VERSION + 1
         await household.boot(laptop)
         await trio.sleep(rng.choice(_SECONDS))
+        if node.node_id not in updated:  # it has followed with another update
+            return
+        waiting = {each.node.node_id for each in household.members} - updated.keys()
         if history.is_calm(start, but=("update",)) and not history.has_shrunk:
             named = (await laptop.call("GET", "/members")).json["other_releases"]
-            history.require(named and not any(each["is_newer"] for each in named), "report", f"it names {named}")
-        del household.network.protocols[laptop.node.node_id]
+            older = {each["node_id"] for each in named if not each["is_newer"]}
+            history.require(older >= waiting and len(older) == len(named), "report", f"it names {named}")
+        updated.clear()  # all at once, or a laptop with open connections would bridge the two versions
 
 
 @action("owner", "DELETE /members/{node:path}")
