@@ -108,7 +108,8 @@ class Refusal:
     channel: ChannelKind
     nodes: Annotated[tuple[WireNodeId, ...], sized(0, 256)]
     constraint: Annotated[str, sized(0, 64)]
-    """The violated constraint: `memory`, `disk`, `cut`, `model`, `context`, `nodes`, `layers`, `tensor`, `engine` or `build`."""
+    """The violated constraint: `memory`, `disk`, `gpu`, `cut`, `model`, `context`, `nodes`, `layers`, `tensor`, `engine`
+    or `build`."""
     explanation: Annotated[str, sized(0, 2048)]
     memory: Annotated[tuple[SeatMemory, ...], sized(0, 256)] = ()
     """Memory that each seat needs and that its node has free. Empty if a refusal does not depend on it."""
@@ -129,7 +130,9 @@ class Refusal:
 
     @property
     def reason(self) -> str:
-        """The machine-readable reason for a `MeshinferError`: `disk`, `memory` or `no_plan`."""
+        """The machine-readable reason for a `MeshinferError`: `disk`, `faulty_gpu`, `memory` or `no_plan`."""
+        if self.constraint == "gpu":
+            return "faulty_gpu"
         if self.constraint == "disk":
             return "disk"
         return "memory" if self.constraint == "memory" or (self.constraint == "cut" and self.memory) else "no_plan"

@@ -43,7 +43,7 @@ from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.all_reduce import can_add_up
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.devices.engine_choice import with_advice
-from meshinfer.planning.devices.engines import MLX_ALONE, engines_of, engines_on, free_for
+from meshinfer.planning.devices.engines import MLX_ALONE, engines_of, engines_on, free_for, has_faults
 from meshinfer.planning.embedders import plan_embedder
 from meshinfer.planning.files.disk_limits import has_full_disk, has_small_disk, lacking_space, with_unlimited_disks
 from meshinfer.planning.files.stored_layers import holds, missing_layers
@@ -105,9 +105,8 @@ def plan_for(query: PlanQuery) -> Preview:
     if missing := missing_layers(topology.nodes, card):
         return preview_texts.refused("model", preview_texts.nobody_holds(card, topology, missing))
     query = query.within_memory_limits()
-    if card.embedder:
-        return _blaming_disks(query, _for_embedder(query))
-    return _blaming_disks(query, search_with_fallbacks(query, _search))
+    preview = _for_embedder(query) if card.embedder else search_with_fallbacks(query, _search)
+    return _blaming_gpus(query, _blaming_disks(query, preview))
 
 
 def best_plan(query: PlanQuery) -> Plan | None:
@@ -335,6 +334,21 @@ def _blaming_disks(query: PlanQuery, preview: Preview) -> Preview:
     tokens = max(each.fitting_context_tokens for each in preview.refusals)
     return Preview(
         (), (replace(preview_texts.disks_too_small(topology, card, lacking), fitting_context_tokens=tokens),)
+    )
+
+
+def _blaming_gpus(query: PlanQuery, preview: Preview) -> Preview:
+    """Return `preview`, or a refusal that names the faulty GPUs if the model would fit with them."""
+    topology, card = query.topology, query.card
+    faulty = [node.node_id for node in query.allowed_nodes if has_faults(node, card)]
+    if preview.plans or not faulty:
+        return preview
+    trusted = Topology.of((replace(node, model_faults=()) for node in topology.nodes), topology.links)
+    if not plan_for(replace(query, topology=trusted)).plans:
+        return preview
+    tokens = max(each.fitting_context_tokens for each in preview.refusals)
+    return Preview(
+        (), (replace(engine_texts.needs_faulty_gpus(topology, card, faulty), fitting_context_tokens=tokens),)
     )
 
 

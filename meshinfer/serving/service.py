@@ -99,7 +99,7 @@ class Serving(NamedTuple):
         cache = CacheControl(this_node, seats.runners.clear_caches)
         services = seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry
         pausing = Pausing(this_node, cache, detached, batches)
-        checks = LayerChecks(this_node, seats.runners, planner.node_waits.expected_cards, cache)
+        checks = LayerChecks(this_node, seats.runners, cache)
 
         def deleted(deletion: Deletion) -> None:
             client.deleted(deletion)

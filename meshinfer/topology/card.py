@@ -19,7 +19,15 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPool, PoolBytes
 from meshinfer.topology.link import Coordinate
-from meshinfer.topology.placement import DEFAULT_ENGINE, PREFILL_CHUNK_TOKENS, ChannelKind, EngineName, Placement, Seat
+from meshinfer.topology.placement import (
+    DEFAULT_ENGINE,
+    LLAMA_ENGINE,
+    PREFILL_CHUNK_TOKENS,
+    ChannelKind,
+    EngineName,
+    Placement,
+    Seat,
+)
 from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.topology.speed import KindSpeed
 
@@ -305,8 +313,6 @@ class ModelFault:
     model_digest: ShortText
     device_id: ShortText
     """One of llama.cpp's devices, or empty for MLX's GPU."""
-    is_avoided: bool = True
-    """Whether planners keep the model off this GPU. False while the model fits nowhere else."""
     what: Annotated[str, sized(0, 640)] = field(default="", compare=False)
     """A description of the fault for the user. To keep the card small, only its first few faults have one."""
     do: Annotated[str, sized(0, 320)] = field(default="", compare=False)
@@ -464,7 +470,13 @@ class NodeCard:
     def avoids(self, model_digest: str, device_id: str = "") -> bool:
         """Whether a model must stay off one of llama.cpp's devices or, by default, off MLX's GPU."""
         wanted = model_digest, device_id
-        return any(each.is_avoided and (each.model_digest, each.device_id) == wanted for each in self.model_faults)
+        return any((each.model_digest, each.device_id) == wanted for each in self.model_faults)
+
+    def avoids_seat(self, model_digest: str, placement: Placement, seat: Seat) -> bool:
+        """Whether a model must stay off a GPU of `seat`. It may be the draft model of `placement`."""
+        is_llama = placement.engine_of(seat) == LLAMA_ENGINE
+        gpus = [each.device_id for each in seat.offload.gpus] if is_llama else [""]
+        return any(self.avoids(model_digest, each) for each in gpus)
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index

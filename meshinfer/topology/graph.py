@@ -139,7 +139,7 @@ class Topology:
                     *card.extras,
                     *_device_facts(card),
                     *_disk_facts(card),
-                    *((each.model_digest, each.device_id) for each in card.model_faults if each.is_avoided),
+                    *((each.model_digest, each.device_id) for each in card.model_faults),
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
                 )

@@ -21,7 +21,7 @@ from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import NodeCard
+from meshinfer.topology.card import ModelFault, NodeCard
 from tests.planning.planning_cases import mesh
 from tests.tools.machine_cards import gaming_pc, gguf_model, macbook, old_laptop
 
@@ -52,6 +52,11 @@ def test_each_node_gets_one_plan_with_its_best_device() -> None:
 def test_a_full_gpu_leaves_the_model_to_the_cpu() -> None:
     full = replace(PC, pools=tuple(replace(each, usable_bytes=100 * MIB) for each in PC.pools))
     assert not preview(SMALL, full).plans[0].placement.seats[0].offload.gpus
+
+
+def test_a_faulty_gpu_leaves_the_model_to_the_cpu() -> None:
+    faulty = replace(PC, model_faults=(ModelFault(SMALL.digest, "Vulkan0"),))
+    assert not preview(SMALL, faulty).plans[0].placement.seats[0].offload.gpus
 
 
 def test_a_forced_engine_is_kept() -> None:

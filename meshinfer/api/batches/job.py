@@ -57,7 +57,7 @@ _WAIT_CODES = frozenset(("queue_full", "peer_lost", "node_leaving", "refused"))
 """Errors that a line outwaits, until the batch expires."""
 _WATCH_SECONDS = 0.5
 """The interval at which a batch checks whether it has expired, and updates its note of what it is waiting for."""
-_BLOCKING_REASONS = frozenset(("node_away", "node_paused", "pinned", "other_programs", "load_options"))
+_BLOCKING_REASONS = frozenset(("node_away", "node_paused", "pinned", "other_programs", "load_options", "faulty_gpu"))
 """The `no_room` reasons for which a line waits instead of failing. Longer lines for the same model wait too."""
 _BLOCKED_SHARE, _CUT_FACTOR = 1 / 6, 10
 """The retry delays of a blocked line and of a truncated response, as multiples of `_RETRIES.longest_seconds`.

@@ -44,6 +44,7 @@ const REASONS = {
   busy: [],
   no_plan: [],
   load_failed: [],
+  faulty_gpu: [],
 };
 
 function known({ code, reason }) {

@@ -85,12 +85,7 @@ def findings(
             text, _, do = fault.rpartition(". ")
             found.append(Finding("gpu", f"{name_of(node_id, nodes)}: {text}", do, "notice"))
     found += [
-        Finding(
-            "gpu",
-            f"{name_of(node_id, nodes)}: {fault['what']}",
-            fault["do"],
-            "notice" if fault["is_avoided"] else "bad",
-        )
+        Finding("gpu", f"{name_of(node_id, nodes)}: {fault['what']}", fault["do"], "notice")
         for node_id, node in nodes.items()
         for fault in node.get("model_faults", ())
         if fault["what"]

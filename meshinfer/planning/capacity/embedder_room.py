@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from meshinfer.planning.capacity.llama_memory import llama_devices
+from meshinfer.planning.capacity.llama_memory import devices_for
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.devices.engines import BOTH, engines_on
 from meshinfer.planning.model_card import ModelCard
@@ -17,7 +17,7 @@ def embedder_placements(node: NodeCard, card: ModelCard, forced: str) -> Iterato
     """Yield a whole-model placement for each engine and device of the node, MLX first."""
     whole, engines = Seat(node.node_id, 0, card.layer_count), engines_on(node, card, (forced,) if forced else BOTH)
     seats = [whole] if DEFAULT_ENGINE in engines else []
-    for device in llama_devices(node) if LLAMA_ENGINE in engines else ():
+    for device in devices_for(node, card) if LLAMA_ENGINE in engines else ():
         gpus = () if device.is_cpu else (DeviceLayers(device.device_id, card.layer_count),)
         seats.append(replace(whole, engine=LLAMA_ENGINE, offload=Offload(gpus)))
     model = card.model_id, card.digest, card.layer_count

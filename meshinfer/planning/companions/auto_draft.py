@@ -101,13 +101,14 @@ def priced(query: PlanQuery, placement: Placement, draft: ModelCard) -> AutoDraf
     """Compute the memory that `draft` adds to its seat, as an `AutoDraft`. None if that seat cannot run it."""
     auto, by_id = AutoDraft(draft.model_id, draft.is_separate_head), query.topology.by_id
     seat = auto.seat_in(placement)
-    if not engines_on(by_id[seat.node_id], draft, (placement.engine_of(seat),)):
+    node = by_id[seat.node_id]
+    if not engines_on(node, draft, (placement.engine_of(seat),)) or node.avoids_seat(draft.digest, placement, seat):
         return None
     if auto.is_head and not can_run_head(draft, placement, [by_id[it] for it in placement.node_ids]):
         return None
     # Assume the full draft window, so that the memory figure holds for any KV pool size.
     full = replace(placement, context_tokens=DRAFT_WINDOW_TOKENS, auto_draft=auto)
-    index, node, chunk_tokens = placement.seats.index(seat), by_id[seat.node_id], query.prefill_chunk_tokens
+    index, chunk_tokens = placement.seats.index(seat), query.prefill_chunk_tokens
     without = seat_memory(query.card, full, index, node, chunk_tokens).needs
     needs = seat_memory(with_draft(query.card, draft), full.as_run, index, node, chunk_tokens).needs
     added = ((pool, size - without.get(pool, 0)) for pool, size in sorted(needs.items()))

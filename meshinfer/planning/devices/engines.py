@@ -52,6 +52,11 @@ def is_faulty(node: NodeCard, model_digest: str, engine: str) -> bool:
     return bool(node.model_faults and devices) and all(node.avoids(model_digest, each) for each in devices)
 
 
+def has_faults(node: NodeCard, card: ModelCard) -> bool:
+    """Whether any GPU of the node is known to compute the model wrongly."""
+    return any(each.model_digest == card.digest for each in node.model_faults)
+
+
 def free_for(node: NodeCard, card: ModelCard, forced: str = "") -> int:
     """The node's free memory that its engines can use for the model. If `forced` is set, only that engine counts."""
     engines = engines_on(node, card, (forced,) if forced else BOTH)

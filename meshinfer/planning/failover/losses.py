@@ -145,6 +145,8 @@ def _lost(
         return LostInstance(instance_id, card.model_id, 0, free, "no other node takes layers")
     if refusal.constraint == "engine":
         return LostInstance(instance_id, card.model_id, 0, free, "no other node has an engine for it")
+    if refusal.constraint == "gpu":
+        return LostInstance(instance_id, card.model_id, 0, free, "it would need a GPU that computes it wrongly")
     why = "" if card.embedder else placed.disk_repair(topology, [without], chunk).why_not(workload.context_tokens)
     if not (why or card.embedder):
         return None

@@ -18,9 +18,9 @@ from meshinfer.planning.devices.engines import (
     lacking_llama,
 )
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Plan
+from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.reports.plan_texts import takes
-from meshinfer.planning.reports.preview_texts import names, verb
+from meshinfer.planning.reports.preview_texts import names, refusal, verb, with_summary
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, Placement, Seat, engine_title
@@ -104,7 +104,21 @@ def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes
 def compute_wrongly(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
     """Explain that a GPU of `nodes` computes the model wrongly."""
     who = names(topology, [node.node_id for node in nodes])
-    return f"A GPU of {who} computes {card.model_id} wrongly. `meshinfer status` has the details and the remedy."
+    return f"A GPU of {who} computes {card.model_id} wrongly. {_gpu_remedy(card)}"
+
+
+def needs_faulty_gpus(topology: Topology, card: ModelCard, nodes: Sequence[NodeId]) -> Refusal:
+    """Refusal for a model that would fit only with the GPUs of `nodes` that compute it wrongly."""
+    summary = f"a GPU of {names(topology, nodes)} computes {card.model_id} wrongly, and the model fits nowhere else"
+    remedy = _gpu_remedy(card)
+    return with_summary(refusal("gpu", f"A{summary[1:]}. {remedy}", nodes), summary, remedy)
+
+
+def _gpu_remedy(card: ModelCard) -> str:
+    return (
+        "Update its driver, or add a laptop; if this is a false alarm, run "
+        f"`meshinfer engine trust {card.model_id}` on the laptop with that GPU."
+    )
 
 
 def why_whole(card: ModelCard, engines: Engines) -> str:

@@ -6,8 +6,8 @@
 | replaces a lost or leaving one, so that responses wait | runs after the load |
 | has only a new chunk size or KV format, or the check has lacked time or memory | runs after the load |
 
-A fault is announced on the node's card before the seat fails, so the usual repair chooses other devices. The card also
-tells planners to keep the model off that GPU, unless this node finds that the mesh cannot hold the model without it.
+A fault is announced on the node's card before the seat fails. So the usual repair chooses other devices, and origins end
+the responses that the GPU has computed. Every runner starts through `_before_load`, whatever a planner has seen.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -23,13 +23,10 @@ from pathlib import Path
 import trio
 
 from meshinfer.base.errors import EngineFault, MeshinferError
-from meshinfer.base.ids import InstanceId, ModelId, NodeId
+from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.ticks import tick_seconds
 from meshinfer.base.units import GIB
 from meshinfer.caches.privacy import CacheReport
-from meshinfer.planning.capacity.pool_sizes import context_limit, fits_in_some_order
-from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.workload import Constraints
 from meshinfer.serving.caches.control import CacheControl
 from meshinfer.serving.machine.device_faults import MLX_GPU
 from meshinfer.serving.machine.device_trials import TriedDevice
@@ -38,9 +35,8 @@ from meshinfer.serving.machine.model_verdicts import ModelVerdict, ModelVerdicts
 from meshinfer.serving.seats.held_runner import HeldRunner
 from meshinfer.serving.seats.runners import SeatRunners
 from meshinfer.serving.this_node import ThisNode
-from meshinfer.topology.card import MAX_MODEL_FAULTS, ModelFault, NodeCard
+from meshinfer.topology.card import MAX_MODEL_FAULTS, ModelFault
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.layer_check import CHECK_LAYERS, LM_HEAD, CheckOrder, CheckReply, CheckRequest, DeviceReport
@@ -55,18 +51,11 @@ _SELF_TEST_SECONDS = 3 * _LATER_SECONDS
 _LOOK_SECONDS = 2.0
 _YIELD_SECONDS = 0.25
 """How often a check that borrows an idle runner's memory polls for a new session, which cancels the check."""
-_GOSSIP_SECONDS = 1.0
-"""How long a seat on a faulty GPU waits for other nodes' verdicts before it fails.
-
-Identical laptops find a fault at the same time, and the model may then fit only if it uses their GPUs after all.
-"""
 _CLEAR_SECONDS = 3.0
 """How long a seat on a faulty GPU keeps running while the other nodes clear their prefix caches.
 
 A node that misses this deadline clears its cache when the replicated cache rules reach it.
 """
-_LEAST_CONTEXT = 4096
-"""A model does not need a faulty GPU if it fits without that GPU at this context length."""
 _EXPLAINED_FAULTS = 6
 """The maximum number of faults that carry their explanation on this node's card."""
 
@@ -89,15 +78,8 @@ class CheckPorts:
 class LayerChecks:
     """Writes `model_faults` to this node's card, and serves self-tests; `run` starts it."""
 
-    def __init__(
-        self,
-        this_node: ThisNode,
-        runners: SeatRunners,
-        expected_cards: Callable[[ModelId], list[NodeCard]],
-        cache: CacheControl,
-    ) -> None:
-        self._this_node, self._runners = this_node, runners
-        self._expected_cards, self._cache = expected_cards, cache
+    def __init__(self, this_node: ThisNode, runners: SeatRunners, cache: CacheControl) -> None:
+        self._this_node, self._runners, self._cache = this_node, runners, cache
         self.ports = CheckPorts(ModelVerdicts(this_node.settings.home))
         self._finished: set[tuple[TriedDevice, str, CheckOrder]] = set()
         """The checks that would yield no new results if repeated, each with its model's digest."""
@@ -111,8 +93,8 @@ class LayerChecks:
         """
         self._faults: list[ModelVerdict] = []
         """The stored faults, as they were last read."""
-        self._needed: dict[str, tuple[Hashable, bool]] = {}
-        """For each model digest with a fault: the state of the mesh, and whether the model then needs a faulty GPU."""
+        self._in_force: set[ModelFault] = set()
+        """The faults of present devices and models, of which the card may list only some."""
         runners.before_load, runners.after_load = self._before_load, self._after_load
         this_node.transport.serve(CHECK_LAYERS, self._on_request)
 
@@ -138,9 +120,9 @@ class LayerChecks:
     async def _before_load(
         self, instance_id: InstanceId, placement: Placement, seat: Seat, files: Callable[[], Awaitable[Path]]
     ) -> None:
-        """Check the seat's GPUs if that is due and no response waits. Raises EngineFault if the model avoids one."""
+        """Check the seat's GPUs if that is due and no response waits. Raises EngineFault if one is faulty."""
         devices = self._gpus_of(placement, seat)
-        if not (placement.stands_in_for or self._is_awaited(instance_id)):
+        if not (placement.embedder or placement.stands_in_for or self._is_awaited(instance_id)):
             for device_id, device in devices.items():
                 verdict, layers = await self._verdict(device, placement), _layers_of(placement, seat)
                 if not (verdict.fault or layers <= {*verdict.tried}):
@@ -148,18 +130,10 @@ class LayerChecks:
                     for scope in self._later:
                         scope.cancel()
                     await self._check(device, order, placement, delays_load=True)
-        if devices:
-            await self._publish()
-        if any(self._this_node.own_card().avoids(placement.model_digest, device_id) for device_id in devices):
-            await trio.sleep(_GOSSIP_SECONDS)
-            await self._publish()
-        for device_id, device in devices.items():
-            if self._this_node.own_card().avoids(placement.model_digest, device_id):
-                raise EngineFault(_seat_error(await self._verdict(device, placement)))
-            if (verdict := await self._verdict(device, placement)).fault:
-                await self._this_node.in_thread(
-                    partial(self.ports.verdicts.record, replace(verdict, may_have_spoilt=True))
-                )
+        for device in devices.values():
+            if (verdict := await self._verdict(device, placement)).is_faulty:
+                await self._publish()
+                raise EngineFault(_seat_error(verdict))
 
     def _is_awaited(self, instance_id: InstanceId) -> bool:
         """Whether responses may be waiting for a new seat of the instance, after a node was lost or began to leave."""
@@ -178,9 +152,9 @@ class LayerChecks:
             order, verdict = self._order(placement, seat, device_id, held.path), await self._verdict(device, placement)
             is_covered = _layers_of(placement, seat) <= {*verdict.passed} and _sizes(order) in verdict.sizes
             # Handle a fault that was found while this runner was starting.
-            if self._this_node.own_card().avoids(placement.model_digest, device_id):
+            if verdict.is_faulty:
                 self._fail_seats(placement.model_digest, device_id, verdict)
-            elif not (verdict.fault or is_covered):
+            elif not (verdict.fault or is_covered or placement.embedder):
                 while not await self._check_if_room(held, partial(self._check, device, order, placement)):
                     pass
 
@@ -218,7 +192,7 @@ class LayerChecks:
         return has_ended
 
     def _gpus_of(self, placement: Placement, seat: Seat) -> dict[str, TriedDevice]:
-        if not self._this_node.settings.check_gpus or placement.embedder:
+        if not self._this_node.settings.check_gpus:
             return {}
         return {key: device for key, device in self._devices_of(placement, seat).items() if key != CPU_DEVICE}
 
@@ -319,31 +293,24 @@ class LayerChecks:
             cards = node.mesh.topology().nodes
             held = {each.digest for card in cards for each in (*card.models, *card.parts, *card.rank_parts)}
             held |= {each.model_digest for card in cards for each in card.placements}
-            current = [
-                (device_id, each)
+            current = {
+                ModelFault(each.model_digest, device_id, each.warning.what[:640], each.warning.do[:320]): each
                 for each in self._faults
                 if each.model_digest in held
                 for device_id in [each.device.device_id if each.device.engine == LLAMA_ENGINE else MLX_GPU]
                 if self.ports.identify(each.device.engine, device_id) == each.device
-            ][:MAX_MODEL_FAULTS]
-            assumed = tuple(ModelFault(each.model_digest, device_id) for device_id, each in current)
-            faults: list[ModelFault] = []
-            for fault, (_, verdict) in zip(assumed, current, strict=True):
-                is_avoided = not await self._is_needed(verdict, assumed)
-                warning = verdict.warning(is_avoided=is_avoided)
-                texts = (warning.what[:640], warning.do[:320]) if len(faults) < _EXPLAINED_FAULTS else ("", "")
-                faults.append(ModelFault(fault.model_digest, fault.device_id, is_avoided, *texts))
-            before = node.own_card().model_faults
-            if tuple(faults) != before:
+            }
+            faults = [*current][:MAX_MODEL_FAULTS]
+            faults[_EXPLAINED_FAULTS:] = (replace(each, what="", do="") for each in faults[_EXPLAINED_FAULTS:])
+            if tuple(faults) != node.own_card().model_faults:
                 node.announce(model_faults=tuple(faults))
-            for fault, (_, verdict) in zip(faults, current, strict=True):
+            before, self._in_force = self._in_force, {*current}
+            for fault, verdict in current.items():
                 if fault not in before:
                     await self._react(fault, verdict)
 
     async def _react(self, fault: ModelFault, verdict: ModelVerdict) -> None:
-        log.warning("%s", verdict.warning(is_avoided=fault.is_avoided))
-        if not fault.is_avoided:
-            return
+        log.warning("%s", verdict.warning)
         if verdict.may_have_spoilt:
             # Clear first, or the other stages would keep the running sessions' KV caches for the repair.
             try:
@@ -362,36 +329,6 @@ class LayerChecks:
             return placement.model_digest == model_digest and device_id in self._gpus_of(placement, seat)
 
         self._runners.fail_seats(is_affected, _seat_error(verdict))
-
-    async def _is_needed(self, verdict: ModelVerdict, own_faults: tuple[ModelFault, ...]) -> bool:
-        """Whether the model fits only with faulty GPUs, even if all other models are unloaded.
-
-        Other nodes' faulty GPUs count as unavailable, or two nodes could alternately rely on each other's. Absent nodes
-        count as available while responses are still waiting for them.
-        """
-        node = self._this_node
-
-        def without_faulty(card: NodeCard) -> NodeCard:
-            faults = own_faults if card.node_id == node.node_id else card.model_faults
-            return replace(
-                card.emptied, model_faults=tuple(ModelFault(each.model_digest, each.device_id) for each in faults)
-            )
-
-        staying = [card for card in node.mesh.topology().nodes if not card.takes_nothing]
-        by_id: dict[NodeId, NodeCard] = {
-            card.node_id: card for card in (*self._expected_cards(verdict.model_id), *staying)
-        }
-        cards = [without_faulty(card) for _, card in sorted(by_id.items())]
-        state = tuple(map(_capacity, cards))
-        known_state, is_needed = self._needed.get(verdict.model_digest, (None, False))
-        if state != known_state:
-            try:
-                model = (await node.model_cards.get(verdict.model_id)).card
-            except MeshinferError:  # no node can load the model now
-                return is_needed
-            is_needed = await node.in_thread(partial(_needs_faulty, model, cards, node.settings.prefill_chunk_tokens))
-            self._needed[verdict.model_digest] = state, is_needed
-        return is_needed
 
     # --- self-tests -----------------------------------------------------------------------------
 
@@ -426,22 +363,6 @@ class LayerChecks:
         return CheckReply(tuple(reports[:64]))
 
 
-def _needs_faulty(model: ModelCard, cards: list[NodeCard], chunk_tokens: int) -> bool:
-    """Whether the model needs the faulty GPUs that `cards` exclude.
-
-    Running with its experts on disk is no alternative if those GPUs would let the model fit in memory.
-    """
-
-    def fits(nodes: list[NodeCard], constraints: Constraints) -> bool:
-        tokens = min(_LEAST_CONTEXT, context_limit(model))
-        return fits_in_some_order(model, tokens, nodes, chunk_tokens, DEFAULT_KV_FORMAT, constraints)
-
-    if fits(cards, Constraints()):
-        return False
-    with_faulty = [replace(card, model_faults=()) for card in cards]
-    return fits(with_faulty, Constraints()) or not fits(cards, Constraints(disk_experts="now"))
-
-
 def _layers_of(placement: Placement, seat: Seat) -> set[int]:
     """All layers of a seat. Its GPU may compute even those in RAM, which llama.cpp uploads for a prefill."""
     return {*range(seat.start, seat.end), *[LM_HEAD] * (seat.end == placement.layer_count)}
@@ -453,19 +374,3 @@ def _seat_error(verdict: ModelVerdict) -> str:
 
 def _sizes(order: CheckOrder) -> str:
     return f"{order.chunk_tokens} {order.kv_format} {'batch' if order.slots > 1 else 'single'}"
-
-
-def _capacity(card: NodeCard) -> Hashable:
-    """The properties of a card that decide whether a model fits on its node.
-
-    Memory sizes are rounded to steps of about 25 %, so that small fluctuations do not count as a change.
-    """
-    sizes = (card.memory_usable_bytes, *(each.usable_bytes for each in card.pools))
-    devices = tuple(each.device_id for each in card.devices)
-    return (
-        card.node_id,
-        card.engines,
-        devices,
-        card.model_faults,
-        tuple(round(3 * math.log2(1 + size)) for size in sizes),
-    )

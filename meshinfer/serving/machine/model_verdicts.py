@@ -46,18 +46,14 @@ class ModelVerdict:
     def is_faulty(self) -> bool:
         return bool(self.fault) and not self.is_overruled
 
-    def warning(self, *, is_avoided: bool) -> MeshinferError:
+    @property
+    def warning(self) -> MeshinferError:
         """The fault and its remedy, for the user. The caller names the laptop."""
-        device = f"{self.device.name} ({self.device.backend})"
-        update = "update that laptop's GPU driver and meshinfer"
-        if is_avoided:
-            return MeshinferError(
-                f"{self.model_id} does not use {device}, which computes it wrongly: {self.fault}",
-                do=f"{update}; if this is a false alarm, run `meshinfer engine trust {self.model_id}` there",
-            )
         return MeshinferError(
-            f"{self.model_id} may answer wrongly, because it fits only with {device}, which computes it wrongly: {self.fault}",
-            do=f"{update}, add a laptop, or take another model",
+            f"{self.model_id} does not use {self.device.name} ({self.device.backend}), which computes it wrongly: "
+            f"{self.fault}",
+            do="update that laptop's GPU driver and meshinfer; if this is a false alarm, run "
+            f"`meshinfer engine trust {self.model_id}` there",
         )
 
 

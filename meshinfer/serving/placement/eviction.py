@@ -334,14 +334,14 @@ class Eviction:
         return replace(preview, evicts=models) if preview.plans else preview
 
     async def _shortage(self, request: Place) -> NoRoom | None:
-        """Return an error stating how much memory or disk space `request` lacks after all evictions, or None."""
+        """Return an error stating what `request` lacks after all evictions: memory, disk space or a sound GPU. Or None."""
         if request.placement is not None:
             return None
         evicted = self._evictable(request.model_id)
         preview = await self._planner.preview(
             request.model_id, request.workload, request.constraints, replaces=request.replaces, evicted=evicted
         )
-        if preview.plans or not preview.refusals or preview.refusals[0].constraint not in {"memory", "disk"}:
+        if preview.plans or not preview.refusals or preview.refusals[0].constraint not in {"memory", "disk", "gpu"}:
             return None
         return refusal_error(preview.refusals[0])
 

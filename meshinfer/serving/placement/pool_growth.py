@@ -36,9 +36,10 @@ from meshinfer.planning.capacity.room import grown
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.companions.auto_draft import beside_draft
 from meshinfer.planning.costs.chunks import with_usual_chunk
-from meshinfer.planning.devices.engines import engines_on, free_for
+from meshinfer.planning.devices.engines import engines_on, free_for, has_faults
 from meshinfer.planning.files.disk_limits import has_small_disk
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.planning.reports.engine_texts import needs_faulty_gpus
 from meshinfer.planning.search.settling import can_shift
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, Absence, NodeAway
@@ -46,9 +47,11 @@ from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.chosen_placements import ChosenPlacements
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
+from meshinfer.serving.placement.leasing import refusal_error
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place, Placed
@@ -128,6 +131,9 @@ class PoolGrowth:
 
         subject = f"a conversation of {tokens} tokens with {model_id}" if tokens > 1 else model_id
         if not await fits(best):
+            faulty = [each.node_id for each in best if has_faults(each, card)]
+            if faulty and await fits([replace(each, model_faults=()) for each in best]):
+                return refusal_error(needs_faulty_gpus(Topology.of(best, ()), card, faulty))
             names = format_list(sorted(unseen)[:8])
             if not names or tokens > context_limit(card):
                 return None

@@ -369,11 +369,12 @@ class SeatRunners:
         if not self._this_node.speculates(placement):
             return None
         try:
-            if (
-                not placement.mtp
-                and (await self._this_node.model_cards.get(ModelId(placement.draft))).card.is_separate_head
-            ):
+            draft = (await self._this_node.model_cards.get(ModelId(placement.draft))).card
+            if draft.is_separate_head and not placement.mtp:
                 return None  # the planner found no memory for the separate MTP head
+            if self._this_node.own_card().avoids_seat(draft.digest, placement, placement.seats[key.seat_index]):
+                log.warning("%s continues without its draft model, which this GPU computes wrongly", placement.model_id)
+                return None
             return await self._this_node.model_path(
                 ModelId(placement.draft), partial(self._count_files, key, "prepare")
             )

@@ -40,6 +40,7 @@ from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
 from meshinfer.serving.this_node import ThisNode, Watch
 from meshinfer.topology.cache_rules import ALL_MODELS
+from meshinfer.topology.placement import Placement
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.records import (
     OpenSession,
@@ -168,6 +169,7 @@ class Answering:
             FreePlaceElsewhere: the request is queued here, and another instance has a free slot.
         """
         self.attempts.log.continue_on(instance.placement)
+        self._check_gpus(instance)
         self._report_repair(instance)
         outcome = await self._prepare_cache(instance)
         # Update this only now, because `_prepare_cache` fetches KV blocks from the previous instance.
@@ -371,6 +373,9 @@ class Answering:
                     break
             if received is not None:
                 self.progressed()
+                self._check_gpus(channels.instance)
+                if isinstance(received[1], Token | PromptScores):
+                    self.attempts.log.sources.add(channels.instance.placement)
                 if outcome := await self._take(*received):
                     return outcome
                 timeout, record = SILENCE_SECONDS, received[1]
@@ -470,6 +475,26 @@ class Answering:
             self._routed, instance, self.attempts.least_tokens
         )
 
+    def _check_gpus(self, instance: Instance) -> None:
+        """Raise PeerLost if the instance has a seat on a faulty GPU. That seat fails within seconds."""
+        self._check_sources()
+        if node := self._faulty_node(instance.placement):
+            raise PeerLost(f"a GPU of {node} computes {self.request.model_id} wrongly", do=_ASK_AGAIN)
+
+    def _check_sources(self) -> None:
+        """Raise GenerationFailed if a faulty GPU has computed the response so far. A repair would only continue it."""
+        if node := max(map(self._faulty_node, self.attempts.log.sources), default=""):
+            what = f"a GPU of {node} has computed a part of this response wrongly"
+            raise GenerationFailed(what, do="discard it, and ask again", reason="faulty_gpu", node=node)
+
+    def _faulty_node(self, placement: Placement) -> str:
+        """The name of a node whose GPU is known to compute its seat wrongly. Empty if there is none."""
+        cards = self.this_node.mesh.topology().by_id
+        for seat in placement.seats:
+            if (card := cards.get(seat.node_id)) and card.avoids_seat(placement.model_digest, placement, seat):
+                return self.this_node.called(seat.node_id)
+        return ""
+
     def _check_nodes_answer(self, instance: Instance) -> None:
         """Check a session that is receiving no records, and raise PeerLost if one of its nodes misses its pings.
 
@@ -490,6 +515,7 @@ class Answering:
         self._routed.node_ids = ()  # other requests must stop waiting for this one's prefix
         self._routed.notify()
         self._interruption = None
+        self._check_sources()
         if isinstance(error, NodeAway):
             error = await self.planner.naming_length(error, self.request.model_id, self.attempts.least_tokens)
             self._interruption = self.planner.interruptions.held_back(self.request.model_id, error)

@@ -52,6 +52,8 @@ class TokenLog:
     """The instance that the response ran on last."""
     scores: list[Generated] = field(default_factory=list[Generated])
     """The log-probabilities of the prompt tokens received so far, starting with the second token."""
+    sources: set[Placement] = field(default_factory=set[Placement])
+    """The placements that have computed the tokens and the scores."""
 
     def continue_on(self, placement: Placement) -> None:
         """Continue on `placement`. Raises GenerationFailed if another version of the model generated the log."""
@@ -273,6 +275,7 @@ class Attempts(Retries):
             if ran_on := request.takeover.ran_on:
                 placement, unknown = ran_on.placement, (None,) * len(ran_on.placement.seats)
                 self.log.model_digest = placement.model_digest
+                self.log.sources.add(placement)
                 self.log.instance = Instance(ran_on.instance_id, ran_on.epoch, placement, "broken", 1.0, unknown)
 
     @property

@@ -32,7 +32,7 @@ from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.placement.leasing import refusal_error
 from meshinfer.testing.cards import model_card, node_card
-from meshinfer.topology.card import BackupReport, NodeCard
+from meshinfer.topology.card import BackupReport, ModelFault, NodeCard
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from tests.planning.planning_cases import mesh
@@ -95,6 +95,22 @@ def test_a_gpu_that_is_slower_than_the_cpu_stays_unused():
     assert seats(SMALL, with_llama(replace(LAPTOP, memory_usable_bytes=7 * GIB), *LAPTOP.devices, integrated)) == {
         "laptop": "llama.cpp on CPU"
     }
+
+
+def test_a_faulty_gpu_leaves_its_model_to_the_cpu_or_is_named_in_the_refusal():
+    def faulty(card: ModelCard) -> NodeCard:
+        return replace(PC, model_faults=(ModelFault(card.digest, "Vulkan0"),))
+
+    assert "Radeon" not in seats(SMALL, faulty(SMALL))["pc"]
+    on_gpu = best(SMALL, PC).placement
+    posted = validate_placement(on_gpu, mesh(faulty(SMALL)), SMALL)
+    assert isinstance(posted, Refusal)
+    assert "engine trust" in posted.explanation
+    assert [bool(repairs(on_gpu, [0], mesh(node), SMALL)) for node in (PC, faulty(SMALL))] == [True, False]
+    less_ram = {"memory_usable_bytes": 14 * GIB}
+    assert best(MEDIUM, replace(PC, **less_ram))
+    assert refusal_error(preview(MEDIUM, replace(faulty(MEDIUM), **less_ram)).refusals[0]).reason == "faulty_gpu"
+    assert "wrongly" not in refusal(HUGE, faulty(HUGE)), "it would not fit with the GPU either"
 
 
 def test_a_pipeline_mixes_engines_only_where_the_model_allows_it():

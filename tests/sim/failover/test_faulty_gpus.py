@@ -13,12 +13,15 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshinfer.base.errors import MeshinferError, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.serving.machine import layer_checks
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.testing.engine import FakeSpeed
 from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.wire.requests import GenerationFailed
 from tests.tools.sim_gpu import FAULT, SimGpu
 
 MODEL = model_card((8 * MIB,) * 8, max_context_tokens=256)
@@ -66,8 +69,13 @@ class Household:
         await trio.sleep(1)
 
 
-def faults(node: SimNode) -> list[tuple[str, bool]]:
-    return [(each.model_digest, each.is_avoided) for each in node.serving.this_node.own_card().model_faults]
+def faults(node: SimNode) -> list[str]:
+    return [each.model_digest for each in node.serving.this_node.own_card().model_faults]
+
+
+def trust(home: Household, node: SimNode) -> None:
+    (verdict,) = (verdicts := home.gpu(node).verdicts(node.home)).all()
+    verdicts.save(replace(verdict, is_overruled=True))
 
 
 @asynccontextmanager
@@ -123,7 +131,7 @@ async def test_a_fault_costs_only_that_model_on_that_gpu(autojump_clock: MockClo
         home.gpu(node).is_faulty = True
         await home.ask()
         assert node not in home.holders()
-        assert faults(node) == [(MODEL.digest, True)]
+        assert faults(node) == [MODEL.digest]
         assert FAULT in node.serving.this_node.own_card().model_faults[0].what
         home.gpu(node).is_faulty = False
         for other in home.holders():
@@ -132,28 +140,44 @@ async def test_a_fault_costs_only_that_model_on_that_gpu(autojump_clock: MockClo
         await home.cluster.ask(node, home.cluster.request(PROMPT, 2, deadline_seconds=60.0, model_id=OTHER.model_id))
 
 
-async def test_a_model_that_fits_nowhere_else_runs_with_a_warning_until_a_laptop_joins(autojump_clock: MockClock):
+@pytest.mark.parametrize("remedy", ["a laptop", "trust"])
+async def test_a_model_that_fits_nowhere_else_is_refused_with_the_remedy(remedy: str, autojump_clock: MockClock):
     async with household(2) as home:
         node = home.cluster.nodes[0]
         home.gpu(node).is_faulty = True
+        with pytest.raises(NoRoom, match=f"GPU of {node.name} .* `meshinfer engine trust {MODEL.model_id}`") as refusal:
+            await home.ask(on_token=lambda _: pytest.fail("a token of the faulty GPU"))
+        assert refusal.value.reason == "faulty_gpu"
+        if remedy == "trust":
+            trust(home, node)
+            await trio.sleep(5)  # the agent reads the verdicts again
+        else:
+            await home.cluster.start("late", node.home.with_name("late"))
+            await home.cluster.settle(home.cluster.live())
         await home.ask()
-        assert faults(node) == [(MODEL.digest, False)]
-        assert "may answer wrongly" in node.serving.this_node.own_card().model_faults[0].what
-        await home.cluster.start("late", node.home.with_name("late"))
-        await home.cluster.until(lambda: faults(node) == [(MODEL.digest, True)])
+        assert (node in home.holders()) == (remedy == "trust")
+
+
+async def test_a_verdict_ends_the_responses_that_the_gpu_has_computed(autojump_clock: MockClock):
+    async with household(3) as home, trio.open_nursery() as nursery:
+        await home.ask()
+        node, (instance,) = home.holders()[0], home.cluster.nodes[0].instances()
+        home.gpu(node).is_faulty, home.gpu(node).seconds = True, 1.0
+        nursery.start_soon(node.serving.layer_checks.self_test, instance.instance_id, node.node_id)
+        with pytest.raises(GenerationFailed, match=f"GPU of {node.name} has computed a part of this response"):
+            await home.ask(200)
         await home.ask()
         assert node not in home.holders()
 
 
-async def test_two_faulty_gpus_do_not_rely_on_each_other(autojump_clock: MockClock):
-    async with household(3) as home:
-        for node in home.cluster.nodes[:2]:
-            home.gpu(node).is_faulty = True
-        await home.ask()
-        epoch = home.cluster.nodes[2].instances()[0].epoch
-        await trio.sleep(20)
-        await home.ask()
-        assert home.cluster.nodes[2].instances()[0].epoch == epoch
+async def test_a_seat_on_a_faulty_gpu_fails_even_if_the_card_does_not_list_the_fault(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(layer_checks, "MAX_MODEL_FAULTS", 0)
+    async with household(2) as home:
+        home.gpu(home.cluster.nodes[0]).is_faulty = True
+        with pytest.raises(MeshinferError, match="computes this model wrongly"):
+            await home.ask(on_token=lambda _: pytest.fail("a token of the faulty GPU"))
 
 
 async def test_a_failover_does_not_wait_and_the_later_check_moves_the_layers_and_clears_the_cache(
@@ -170,7 +194,7 @@ async def test_a_failover_does_not_wait_and_the_later_check_moves_the_layers_and
         assert (home.checks(), faults(taker)) == (2, [])
         (sound,) = (node for node in home.cluster.live() if node not in {kept, taker})
         home.gpu(sound).is_faulty, rules = False, kept.serving.this_node.own_card().cache_rules
-        await home.cluster.until(lambda: faults(taker) == [(MODEL.digest, True)], 2 * CHECK_SECONDS)
+        await home.cluster.until(lambda: faults(taker) == [MODEL.digest], 2 * CHECK_SECONDS)
         await home.ask()
         assert {*home.holders()} == {kept, sound}
         assert kept.serving.this_node.own_card().cache_rules != rules
@@ -181,19 +205,9 @@ async def test_a_standby_that_fails_its_check_clears_no_cache(autojump_clock: Mo
         await home.ask()
         (spare,) = (node for node in home.cluster.nodes if node not in home.holders())
         home.gpu(spare).is_faulty, rules = True, spare.serving.this_node.own_card().cache_rules
-        await home.cluster.until(lambda: faults(spare) == [(MODEL.digest, True)], 120)
+        await home.cluster.until(lambda: faults(spare) == [MODEL.digest], 120)
         await home.ask()
         assert spare.serving.this_node.own_card().cache_rules == rules
-
-
-async def test_a_model_waits_for_a_sleeping_laptop_rather_than_use_a_faulty_gpu(autojump_clock: MockClock):
-    async with household(3) as home:
-        node = await first_holder(home)
-        home.gpu(node).is_faulty = True
-        await home.ask()
-        home.cluster.stop(home.holders()[0])
-        await trio.sleep(20)
-        assert faults(node) == [(MODEL.digest, True)]
 
 
 async def test_a_check_that_cannot_run_is_no_verdict_and_delays_only_one_load(autojump_clock: MockClock):
@@ -219,21 +233,9 @@ async def test_a_check_that_lacked_memory_after_a_failover_runs_before_the_next_
         await home.unload()
         await trio.sleep(700)  # until the lost laptop is no longer expected back
         home.gpu(taker).lacks_memory = False
-        await home.ask(on_token=lambda _: None if faults(taker) else pytest.fail("a token before the check"))
-
-
-async def test_the_user_can_overrule_a_verdict(autojump_clock: MockClock):
-    async with household(3) as home:
-        node = await first_holder(home)
-        home.gpu(node).is_faulty = True
-        await home.ask()
-        (verdict,) = (verdicts := home.gpu(node).verdicts(node.home)).all()
-        verdicts.save(replace(verdict, is_overruled=True))
-        await home.cluster.until(lambda: not faults(node))
-        home.cluster.kill(home.holders()[0])
-        await home.ask()
-        await trio.sleep(2 * CHECK_SECONDS)
-        assert node in home.holders()
+        with pytest.raises(NoRoom):
+            await home.ask(on_token=lambda _: pytest.fail("a token before the check"))
+        assert faults(taker)
 
 
 async def test_the_setting_switches_the_check_off(autojump_clock: MockClock):
