@@ -26,6 +26,7 @@ from meshinfer.serving.placement.demand import Demand
 from meshinfer.serving.placement.moves import VoluntaryMoves
 from meshinfer.serving.placement.planner_client import PlannerClient
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.restorations import Restorations
 from meshinfer.serving.placement.slow_placements import SlowPlacements
 from meshinfer.serving.prefill.stages import PrefillCalls
 from meshinfer.serving.records.registry import ReplicatedRegistry
@@ -211,9 +212,12 @@ class Serving(NamedTuple):
             nursery.start_soon(self.planner_client.load_records.run, delete, name="missed unloads")
             nursery.start_soon(self.planner.last_placements.run, name="last placements")
             nursery.start_soon(self.planner.drafts.run, name="draft models")
+            restorations = Restorations(self.this_node, self.planner, self.planner_client.choices)
+            self.seats.runners.on_conversation = restorations.note_conversation
             searches = (
                 self.planner_client.disk_failovers,
                 self.chosen_returns,
+                restorations,
                 SlowPlacements(self.this_node, self.planner),
             )
             nursery.start_soon(VoluntaryMoves(self.this_node, self.planner, *searches).run, name="voluntary moves")

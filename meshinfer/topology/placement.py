@@ -174,6 +174,24 @@ class AutoDraft:
         return placement.leads[-1 if self.is_head else 0]
 
 
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """What a load has asked for, before any fallback for lack of memory (`planning.capacity.reductions`)."""
+
+    context_tokens: Annotated[int, between(1, 2**31 - 1)]
+    concurrency: Annotated[int, between(1, 4096)]
+    kv_cache: Literal["", KvFormat] = ""
+    draft: OptionalModelId = ""
+    disk_experts: bool = False
+    """Whether a user has posted a placement with experts on a disk."""
+    has_drafts: bool = field(default=False, compare=False)
+    """Whether the model would have an MTP head or an automatic draft model, given the memory."""
+
+    @property
+    def pool_tokens(self) -> int:
+        return self.context_tokens * self.concurrency
+
+
 @dataclass(frozen=True)
 class Placement:
     """The seats of a model, and the context length and number of sessions that they reserve memory for."""
@@ -273,6 +291,19 @@ class Placement:
     """
     rollback_states: bool = field(default=False, compare=False)
     """Whether the GPUs have spare memory for `rollback_tokens` (`planning.capacity.snapshots`). Not part of the id."""
+    wanted: Reservation | None = field(default=None, compare=False)
+    """What the instance's load has asked for. It is set when the placement is leased. Not part of the id."""
+
+    @property
+    def asked(self) -> Reservation:
+        """`wanted`, or else what the placement has."""
+        has = self.context_tokens, self.concurrency, self.kv_cache, self.draft, self.has_disk_experts
+        return self.wanted or Reservation(*has)
+
+    @property
+    def has_drafts(self) -> bool:
+        """Whether it has a draft model or an MTP head."""
+        return bool(self.draft or self.mtp or self.auto_draft)
 
     @property
     def rollback_tokens(self) -> int:
@@ -315,6 +346,7 @@ class Placement:
         fields.pop("stands_in_for", None)
         fields.pop("shrinks_chunks", None)
         fields.pop("rollback_states", None)
+        fields.pop("wanted", None)
         defaults = {"engine": DEFAULT_ENGINE, "kv_cache": "", "forced_engine": "", "allows_disk_experts": False}
         defaults |= {"vision": False, "embedder": False, "copy_depth": 0, "needed_tokens": 0, "chunk_tokens": 0}
         defaults |= {"max_concurrency": 0, "extra_slots": 0}

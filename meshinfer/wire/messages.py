@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated
 
 from meshinfer.base.bounds import at_least, between, finite, sized
@@ -14,7 +14,7 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import Count, Epoch, Lineage, NodeCard
 from meshinfer.topology.link import Link
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.placement import Placement, Reservation
 from meshinfer.topology.seat_channels import ChannelRole
 from meshinfer.wire.routes import RouteTicket
 
@@ -135,6 +135,17 @@ class Place:
     """Positive for an extra instance that is added for speed. See `Placement.copy_depth`."""
     keeps_order: bool = False
     """Whether to keep the node order of the replaced pipeline, and move stage boundaries only as far as memory requires."""
+    wanted: Reservation | None = None
+    """What the load asks for, of which this request may be a fallback. None: what the instance has wanted so far."""
+
+    @property
+    def as_load(self) -> Place:
+        """The request with `wanted` set. Its sizes stay if they are set already."""
+        if self.placement:
+            return replace(self, wanted=replace(self.placement, wanted=None).asked)
+        sizes, kv_cache = self.wanted or self.workload, self.constraints.kv_cache
+        wanted = sizes.context_tokens, sizes.concurrency, "" if kv_cache == "auto" else kv_cache, self.workload.draft
+        return replace(self, wanted=Reservation(*wanted))
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from meshinfer.api.admin.placements import placement_to_json
 from meshinfer.api.admin.previews import (
     NO_NODES,
 )
+from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.serving.instances import Instance
 from meshinfer.topology.graph import Topology
@@ -47,6 +48,7 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "progress": instance.progress,
         **({"seconds_left": instance.seconds_left} if instance.seconds_left else {}),
         **({"from_disk": True} if instance.placement.stands_in_for else {}),
+        **({"reduced": reduced} if (reduced := reductions(instance.placement)) else {}),
         "error": instance.error,
         **(_error_fields(instance) if instance.error else {}),
         "seats": seats,
@@ -81,7 +83,7 @@ def instance_for_guest(instance: Instance) -> dict[str, Any]:
 
     whole = instance_to_json(instance)
     return {
-        **only(whole, "instance_id", "model_id", "epoch", "state", "progress", "seconds_left"),
+        **only(whole, "instance_id", "model_id", "epoch", "state", "progress", "seconds_left", "reduced"),
         "error": "",
         "seats": [only(seat, "seat_index", "node_id", "start", "end", "state") for seat in whole["seats"]],
         "placement": {

@@ -26,12 +26,13 @@ from meshinfer.config import Settings
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.models.forms import ChosenForm, error_of_both, is_unavailable
 from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
+from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.text.text_process import vocabulary_difference
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import parse_kv_choice
-from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Strategy, parse_engine_choice
+from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Reservation, Strategy, parse_engine_choice
 from meshinfer.wire.messages import Place
 
 # The keys allowed beside `placement` in POST /instance. Most are preview fields that are accepted and ignored, so that
@@ -181,7 +182,20 @@ class PlaceParser:
         workloads = [_shortened(each, min(limit, each.pool_tokens)) for each in workloads]
         of_nodes = replace(constraints, activations="", kv_cache="", engine="", disk_experts="", max_concurrency=0)
         is_fixed = of_nodes != Constraints() or workload.objective != "latency"
-        return [Place(model_id, each, constraints, replaces=options.replace, is_fixed=is_fixed) for each in workloads]
+        first = Place(model_id, workloads[0], constraints, replaces=options.replace, is_fixed=is_fixed)
+        first = replace(first, wanted=self._wanted_by_running(first)).as_load
+        return [replace(first, workload=each) for each in workloads]
+
+    def _wanted_by_running(self, request: Place) -> Reservation | None:
+        """The sizes that a running instance wants, if `request` only repeats those that it has, as `meshinfer load` does.
+
+        Otherwise reduced sizes would be remembered as the user's choice.
+        """
+        sizes = request.workload.context_tokens, request.workload.concurrency
+        running = (each.placement for each in self._backend.instances() if each.placement.model_id == request.model_id)
+        same = (each for each in running if (each.context_tokens, each.concurrency) == sizes and reductions(each))
+        has_fixed_slots = request.constraints.max_concurrency <= request.workload.concurrency
+        return None if has_fixed_slots or request.replaces else next((each.wanted for each in same), None)
 
     async def _interpret(
         self, options: PlaceOptions, card_of: Callable[[ModelId], Awaitable[ModelCard]]
@@ -226,7 +240,7 @@ class PlaceParser:
         running = [each.placement for each in self._backend.instances() if each.placement.model_id == model_id]
         if self._settings.kv_cache == "auto" or replaces or not running:
             return self._settings.kv_cache
-        return running[0].kv_cache or "auto"
+        return running[0].asked.kv_cache or "auto"
 
     async def _check_draft(self, model_id: ModelId, draft: str) -> None:
         """Raises BadParameter if the draft model's vocabulary differs from the model's."""

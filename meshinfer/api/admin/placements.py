@@ -15,7 +15,7 @@ from meshinfer.topology.placement import DIRECT, MAX_SEATS, ChannelKind, Offload
 SHARDING: Mapping[Strategy, str] = {"pipeline": "Pipeline", "tensor": "Tensor", "hybrid": "Hybrid"}
 INSTANCE_META: Mapping[ChannelKind, str] = {DIRECT: "Libp2p", "mlx-ring": "MlxRing", "mlx-jaccl": "MlxJaccl"}
 
-_PLACEMENT_KEYS = frozenset(Placement.__dataclass_fields__) | {"placement_id"}
+_PLACEMENT_KEYS = frozenset(Placement.__dataclass_fields__) - {"wanted"} | {"placement_id"}
 _SEAT_KEYS = frozenset(Seat.__dataclass_fields__)
 _OFFLOAD_KEYS = frozenset(Offload.__dataclass_fields__)
 

@@ -62,7 +62,10 @@ class SpeculationAnswer(TypedDict):
 
 
 class InstanceAnswer(TypedDict):
-    """A placed model. If `from_disk` is set, it reads experts from disk until the mesh has enough memory again."""
+    """A placed model. If `from_disk` is set, it reads experts from disk until the mesh has enough memory again.
+
+    `reduced` describes what it has given up for lack of memory: `kv_cache`, `slots`, `context`, `drafts` or `experts`.
+    """
 
     instance_id: str
     model_id: str
@@ -71,6 +74,7 @@ class InstanceAnswer(TypedDict):
     progress: float
     seconds_left: NotRequired[int]
     from_disk: NotRequired[bool]
+    reduced: NotRequired[dict[str, str]]
     error: str
     error_code: NotRequired[str]
     error_reason: NotRequired[str]

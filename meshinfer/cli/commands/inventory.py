@@ -22,7 +22,7 @@ from meshinfer.cli.options import (
     VerboseOption,
     home_or_default,
 )
-from meshinfer.cli.output.mesh_texts import interruption_lines, name_of, route, without_cpu_name
+from meshinfer.cli.output.mesh_texts import interruption_lines, name_of, reduced_text, route, without_cpu_name
 from meshinfer.cli.output.progress import load_text, waiting_text
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.transport.home_lock import agent_runs
@@ -118,6 +118,7 @@ def ps(
     names = map(mesh_names(url, api_key).name_of_id, (each["model_id"] for each in instances)) if instances else ()
     for each, name in zip(instances, names, strict=True):
         state = waiting_text(each["model_id"], awaited) or _state(each) + ", from disk" * each.get("from_disk", False)
+        state += ", reduced" if "reduced" in each else ""
         live = (seat for seat in each["seats"] if seat["node_id"] in nodes)
         processors = (_processor(seat, nodes[seat["node_id"]], verbose=verbose) for seat in live)
         size = sum(seat.get("promised_bytes") or seat.get("resident_bytes", 0) for seat in each["seats"])
@@ -136,6 +137,9 @@ def ps(
             *(details[heading] for heading in more),
         )
     out.print(table, crop=False)
+    for each in instances:
+        if reduced := reduced_text(each):
+            err.print(printable(f"{each['model_id']} is {reduced}."), markup=False, soft_wrap=True)
     for line in interruption_lines(loaded.get("interruptions", ()), home):
         err.print(line)
     if not url:

@@ -28,6 +28,7 @@ from meshinfer.cli.output.mesh_texts import (
     lost_already,
     lost_with,
     name_of,
+    reduced_text,
     remark_lines,
     round_trip,
     short,
@@ -314,6 +315,8 @@ def layers_of(
     rows: list[RenderableType] = [Paragraph(heading)]
     if verbose:
         rows.append(Paragraph(_details(instance, channel), "dim", "  "))
+    if reduced := reduced_text(instance):
+        rows.append(Paragraph(reduced, "yellow", "  "))
     if instance["error"]:
         rows.append(Paragraph(instance["error"] if verbose else without_details(instance["error"]), "red", "  "))
     for other in instance.get("outlived", ()):

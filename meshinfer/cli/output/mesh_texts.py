@@ -154,6 +154,12 @@ def gpu_faults(node: Mapping[str, Any]) -> list[str]:
     return [*node.get("device_faults", ()), *map(str, of_models)]
 
 
+def reduced_text(instance: Mapping[str, Any]) -> str:
+    """What an instance has given up for lack of memory. Empty if nothing."""
+    lacks = ", ".join(instance.get("reduced", {}).values())
+    return lacks and f"reduced until memory is free and the model is idle: {lacks}"
+
+
 def short(node_id: str) -> str:
     """Abbreviate a node id to its last 8 characters, because all ids share the same prefix."""
     return f"…{node_id[-8:]}"

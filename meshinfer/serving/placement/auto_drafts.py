@@ -3,7 +3,7 @@
     the seat that would run the draft  draft model
     ─────────────────────────────────  ─────────────────────────────────────────────────────
     is loaded, or has a standby        only the one that its runner has already loaded
-    loads for a repair or as a copy    none
+    loads for a repair or as a copy    none, until `restorations` adds it
     loads otherwise                    the best one that fits, if its files arrive in time
 
 If the draft's files would arrive too late, they are copied in the background for the target model's next load. After
@@ -33,6 +33,7 @@ from meshinfer.planning.companions.auto_draft import (
     takes_auto_draft,
     with_auto_draft,
 )
+from meshinfer.planning.companions.mtp import can_run_head
 from meshinfer.planning.files.downloads import as_if_everywhere
 from meshinfer.planning.model_card import ModelCard, with_draft
 from meshinfer.planning.plan import Plan
@@ -82,12 +83,27 @@ class AutoDrafts:
             with suppress(MeshinferError), trio.move_on_after(CARDS_SECONDS):
                 card = (await self._node.model_cards.get(plain[0].placement.model_id)).card
         first = await self.added_to(plain[:1], card, topology, request, has_cut=has_cut) if card else []
-        return [*(each for each in first if each.placement.auto_draft), *plain]
+        best, nodes = (first or plain)[0].placement, [topology.by_id.get(it) for it in plain[0].placement.node_ids]
+        lacks_head = card is not None and not best.is_fixed and can_run_head(card, best, [*filter(None, nodes)])
+        has_drafts = (best.has_drafts or best.asked.has_drafts or lacks_head) and all(
+            node and node.speculates for node in nodes
+        )
+        return [_wanting(each, has_drafts) for each in (*(it for it in first if it.placement.auto_draft), *plain)]
 
     async def added_to(
-        self, plans: Sequence[Plan], card: ModelCard, topology: Topology, request: Place | None, *, has_cut: bool
+        self,
+        plans: Sequence[Plan],
+        card: ModelCard,
+        topology: Topology,
+        request: Place | None,
+        *,
+        has_cut: bool,
+        may_reload: bool = False,
     ) -> list[Plan]:
-        """Add a draft model to each plan where possible. `has_cut` means that the model has been placed before."""
+        """Add a draft model to each plan where possible. `has_cut` means that the model has been placed before.
+
+        With `may_reload`, a loaded runner may get one too.
+        """
         if not any(takes_auto_draft(each.placement, topology) for each in plans):
             return list(map(_plain, plans))
         first = plans[0].placement
@@ -102,7 +118,7 @@ class AutoDrafts:
         drafts = await self._stored.of(card) if request and self._stored else []
         query = self._query(topology, card, request)
         may_shift = request is not None and not (has_cut or request.placement or request.constraints.layers)
-        with_best = partial(_with_best, may_shift=may_shift, may_reload=is_switched_on)
+        with_best = partial(_with_best, may_shift=may_shift, may_reload=may_reload or is_switched_on)
         return await self._node.in_thread(
             lambda: [
                 with_best(query, _plain(each), drafts, self._least_pool(each.placement, request)) for each in plans
@@ -219,7 +235,7 @@ def _with_best(
             memory = memory_in_turn(card, found.placement.as_run, topology.nodes, query.prefill_chunk_tokens)
             name = f"the MTP head {auto.model_id}" if auto.is_head else auto.model_id
             return replace(found, memory=memory, reason=f"{found.reason}; {name} proposes draft tokens"[:512])
-    return plan
+    return _wanting(plan, True) if new else plan
 
 
 def _loaded(placement: Placement, seat: Seat, topology: Topology) -> list[AutoDraft | None]:
@@ -232,6 +248,11 @@ def _loaded(placement: Placement, seat: Seat, topology: Topology) -> list[AutoDr
         *(each.auto_draft for each in same if (each.placement_id, each.seats.index(seat)) in running),
         *(None for each in standbys if (each.model_id, each.standby) == (placement.model_id, seat)),
     ]
+
+
+def _wanting(plan: Plan, has_drafts: bool) -> Plan:
+    wanted = replace(plan.placement.asked, has_drafts=has_drafts)
+    return replace(plan, placement=replace(plan.placement, wanted=wanted))
 
 
 def _plain(plan: Plan) -> Plan:

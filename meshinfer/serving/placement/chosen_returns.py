@@ -11,6 +11,7 @@ import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from typing import Literal
 
 import trio
 
@@ -31,6 +32,7 @@ from meshinfer.serving.placement.next_placements import NextPlacements, with_mem
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.interruptions import AbsentNode, Interruption
 from meshinfer.wire.messages import ChosenPlacement, Place
@@ -134,9 +136,13 @@ class ChosenReturns:
         if not topology.by_id.keys() >= {*chosen.node_ids, *running.node_ids}:
             return None
         among = topology.without(topology.by_id.keys() - {*chosen.node_ids})
+        # Keep the KV format if it fits, because another one would discard the conversations. `restorations` changes it.
+        found = await self._plans(running, choice, card, among, tokens, running.kv_cache)
+        if not found and running.kv_format != chosen.kv_format:
+            found = await self._plans(running, choice, card, among, tokens, chosen.kv_cache)
         plans = [
             replace(each, placement=replace(each.placement, is_fixed=True, needed_tokens=running.needed_tokens))
-            for each in await self._plans(running, choice, card, among, tokens)
+            for each in found
             if is_as_chosen(each.placement, choice) and not uses_any(each.placement, among.blocked)
         ]
         if not plans or self.choices.latest[chosen.model_id] is not choice:
@@ -145,7 +151,13 @@ class ChosenReturns:
         return MoveProposal(plans, seconds, "it returns to the chosen placement")
 
     async def _plans(
-        self, running: Placement, choice: ChosenPlacement, card: ModelCard, among: Topology, tokens: int
+        self,
+        running: Placement,
+        choice: ChosenPlacement,
+        card: ModelCard,
+        among: Topology,
+        tokens: int,
+        kv_cache: Literal["", KvFormat],
     ) -> list[Plan]:
         """Plan the move back to the user's chosen placement.
 
@@ -164,7 +176,7 @@ class ChosenReturns:
         if running.stands_in_for and {*running.stands_in_for.node_ids} <= {*running.node_ids}:
             least_tokens = running.pool_tokens  # a smaller pool caused the switch to disk
         # Use direct channels, because a runner that has been in one MLX distributed group cannot join another.
-        same = replace(chosen, channel=DIRECT, draft=draft, vision=images)
+        same = replace(chosen, channel=DIRECT, draft=draft, vision=images, kv_cache=kv_cache)
         if running.pool_tokens > same.pool_tokens:
             same = grown(same, running.pool_tokens, among.nodes, card, chunk_tokens)
         query = PlanQuery(among, card, workload, Constraints(), True, chunk_tokens)
@@ -172,7 +184,9 @@ class ChosenReturns:
             return [plan]
         if choice.constraints is None:
             return []
-        constraints = replace(choice.constraints, channel=DIRECT, strategy=chosen.strategy, nodes=(), exclude=())
+        constraints = replace(
+            choice.constraints, channel=DIRECT, strategy=chosen.strategy, nodes=(), exclude=(), kv_cache=kv_cache
+        )
         return list(
             (await self._candidates.preview(among, card, workload, constraints, settling=Settling(chosen))).plans
         )

@@ -189,7 +189,9 @@ class Demand:
             if card.digest == placement.model_digest:
                 used |= slow_nodes(self._this_node.mesh.topology(), card, placement).keys()
             constraints = replace(Constraints.like(placement), exclude=tuple(sorted(used))[:256])
-            request = Place(placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1)
+            request = Place(
+                placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1, wanted=placement.wanted
+            )
             added = await self._planner.see(await self._planner.place(request))
         except MeshinferError as error:
             log.info("requests for %s are queued, but no further instance can be placed: %s", placement.model_id, error)

@@ -30,6 +30,7 @@ from meshinfer.serving.seats.service import SeatService
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import LAST_EPOCH
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.placement import Reservation
 from meshinfer.wire.messages import RELEASE, Place, Placed, SeatRef
 
 log = logging.getLogger(__name__)
@@ -76,6 +77,10 @@ def refusal_error(refusal: Refusal | None, silent_names: str = "", kind: type[No
     return kind(why, do=do, reason=refusal.reason if refusal else "no_plan", command=command)
 
 
+def _wanting(plan: Plan, wanted: Reservation | None) -> Plan:
+    return replace(plan, placement=replace(plan.placement, wanted=wanted or plan.placement.asked))
+
+
 def _keeping_extra_slots(plans: Sequence[Plan], running: Instance | None) -> list[Plan]:
     """Remove the plans' extra slots. If the best plan only resizes a running instance, try it with them first."""
     plain = [replace(each, placement=replace(each.placement, extra_slots=0)) for each in plans]
@@ -106,6 +111,8 @@ class Leasing:
         drafts: bool = True,
         has_cut: bool = True,
         is_voluntary: bool = False,
+        wanted: Reservation | None = None,
+        is_still_due: Callable[[], bool] = lambda: True,
     ) -> Placed:
         """Lease and commit the first candidate that all its nodes accept.
 
@@ -131,13 +138,17 @@ class Leasing:
                 are leased as they are.
             has_cut: whether the model has an earlier layer split, which adding a draft model must not change.
             is_voluntary: whether loading ahead ends when a node of the candidate pauses or leaves.
+            wanted: what a load asks for. By default, what the previous epoch or the candidate has wanted.
+            is_still_due: asked after loading ahead. If it returns False, the seats that were loaded lapse.
 
         Raises:
             NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
             PeerLost: a node does not answer, and this node has only just resumed from suspend.
-            Refused: the instance was deleted meanwhile.
+            Refused: the instance was deleted meanwhile, or the move is no longer due.
         """
         begun_epoch = epoch
+        if not wanted and is_repair and (previous := self._this_node.instance(instance_id)):
+            wanted = previous.placement.wanted
         silent: frozenset[NodeId] = frozenset()
         failures: list[str] = []
         error: type[NoRoom] = NoRoom
@@ -148,6 +159,7 @@ class Leasing:
             if not plans:
                 names = ", ".join(sorted(self._this_node.called(node) for node in silent))
                 raise refusal_error(refusals[0] if refusals else None, names[:500], error)
+            plans = [_wanting(each, wanted) for each in plans]
             if drafts:
                 plans = await self._drafts.to_lease(instance_id, plans, request, has_cut=has_cut)
                 plans = _keeping_extra_slots(plans, self._this_node.instance(instance_id))
@@ -157,6 +169,8 @@ class Leasing:
                     tried = await self._ahead.prepare(
                         still_serving, epoch, candidate, begun_epoch, ahead_seconds, is_voluntary=is_voluntary
                     )
+                if tried.succeeded and not is_still_due():
+                    raise Refused("a conversation has begun, whose KV cache the move would discard")
                 if tried.succeeded:
                     tried = await self._try(instance_id, epoch, candidate, begun_epoch, is_repair, was_refused)
                 if tried.succeeded:

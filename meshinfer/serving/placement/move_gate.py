@@ -1,12 +1,14 @@
 """Decides whether and when a working instance may move, although nothing forces it to. Pure.
 
-A move of a large model takes minutes, so an instance has at most one move pending. The first row that applies wins:
+A move of a large model takes minutes, so an instance has at most one move pending. The first row that applies wins,
+except that the last two take turns, because a model may stay reduced for good:
 
-    kind    applies while                               decided by          due
-    ──────  ──────────────────────────────────────────  ──────────────────  ───────────────────────────────
-    disk    it reads experts from disk after a loss     the disk's node     with each new set of steady nodes
-    chosen  a user chose other seats, on present nodes  the first stage     when these nodes are steady
-    speed   otherwise                                   the elected planner when `slow_placements` asks
+    kind     applies while                               decided by           due
+    ───────  ──────────────────────────────────────────  ───────────────────  ─────────────────────────────────
+    disk     it reads experts from disk after a loss     the disk's node      with each new set of steady nodes
+    chosen   a user chose other seats, on present nodes  the first stage      when these nodes are steady
+    restore  it has given something up for memory        the first stage      when `restorations` asks
+    speed    otherwise                                   the elected planner  when `slow_placements` asks
 
 The elected planner cannot time a return: it may be the node that was away, and a node has no record of its own
 absences. All kinds pass the same guards (`blocked_until`), and share the deciding node's `MoveBackoff` for the instance.
@@ -22,6 +24,7 @@ from typing import Literal, NamedTuple, get_args
 
 from meshinfer.base.backoff import Backoff
 from meshinfer.base.ids import NodeId
+from meshinfer.planning.capacity.reductions import Merits
 from meshinfer.planning.plan import Plan
 from meshinfer.serving.absences import STAY_SECONDS
 from meshinfer.serving.instances import Instance
@@ -29,7 +32,7 @@ from meshinfer.serving.placement.next_placements import loaded_ahead
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 
-MoveKind = Literal["disk", "chosen", "speed"]
+MoveKind = Literal["disk", "chosen", "restore", "speed"]
 """The kinds of move, the most urgent first."""
 
 LOOK_SECONDS = 2.0
@@ -51,7 +54,7 @@ class MoveBackoff:
     """An instance's recent moves. Each doubles the wait for the next one, of whichever kind."""
 
     count: int = 0
-    """How often the instance was recently forced off its preferred placement, or moved for speed."""
+    """How often the instance was recently forced off its preferred placement, reduced, or moved for speed."""
     at: float = -math.inf
     """When `count` last rose."""
     is_away: bool = False
@@ -59,15 +62,20 @@ class MoveBackoff:
     """The target nodes and the time of the latest attempt that did not move the instance."""
     failed_loads: int = 0
     is_on_disk: bool = False
+    merits: Merits | None = None
 
-    def observe(self, is_away: bool, now: float, *, is_on_disk: bool = False) -> None:
-        """Record whether the instance is off its preferred placement. A switch to disk counts even if it was off before."""
+    def observe(self, is_away: bool, now: float, *, is_on_disk: bool = False, merits: Merits | None = None) -> None:
+        """Record whether the instance is off its preferred placement.
+
+        A switch to disk and a loss of `merits` count even if it was off before.
+        """
         if now >= self.at + CALM_SECONDS:
             self.count = 0
-        if (is_away and not self.is_away) or (is_on_disk and not self.is_on_disk):
+        has_lost = merits and self.merits and not (merits.has_all_of(self.merits) or merits.improves_on(self.merits))
+        if (is_away and not self.is_away) or (is_on_disk and not self.is_on_disk) or has_lost:
             self.add_move(now)
             self.clear_attempts()
-        self.is_away, self.is_on_disk = is_away, is_on_disk
+        self.is_away, self.is_on_disk, self.merits = is_away, is_on_disk, merits
 
     def add_move(self, now: float) -> None:
         self.count, self.at = self._recent(now) + 1, now
@@ -77,7 +85,7 @@ class MoveBackoff:
 
     @property
     def stay_seconds(self) -> float:
-        """How long a node must have been back before it gets its layers."""
+        """How long a node, or its memory, must have been back before the instance takes it."""
         return Backoff(STAY_SECONDS).seconds(self.count - 1)
 
     def price_seconds(self, fetch_seconds: float, now: float) -> float:
@@ -126,6 +134,8 @@ class MoveReasons(NamedTuple):
     """The earliest time for a return to `chosen`."""
     speed_at: float = math.inf
     """When this node should next look for a faster placement."""
+    is_reduced: bool = False
+    """Whether this node should look for a placement with more memory."""
 
 
 class NextMove(NamedTuple):
@@ -146,6 +156,8 @@ class MoveProposal(NamedTuple):
     reason: str
     """A clause for the log."""
     on_start: Callable[[], None] = lambda: None
+    is_still_due: Callable[[], bool] = lambda: True
+    """Asked when the new seats have loaded."""
 
 
 def next_move(instance: Instance, reasons: MoveReasons, view: MoveView, backoff: MoveBackoff, now: float) -> NextMove:
@@ -157,6 +169,9 @@ def next_move(instance: Instance, reasons: MoveReasons, view: MoveView, backoff:
         move = move._replace(at=max(move.at, reasons.chosen_at))
     else:
         move = NextMove("speed", max(reasons.speed_at, backoff.retry_at(frozenset())))
+        if reasons.is_reduced and move.at > now:
+            nodes = frozenset(node for node in view.topology.by_id if view.stays(node) and view.responds(node))
+            move = min(NextMove("restore", backoff.retry_at(nodes), nodes), move, key=lambda each: each.at)
     return move._replace(at=max(move.at, blocked_until(instance, move.kind, view, now)))
 
 

@@ -1,9 +1,9 @@
-"""Carries out the voluntary moves that `move_gate` allows: from disk, to a chosen placement, and for speed.
+"""Carries out the voluntary moves that `move_gate` allows: from disk, to a chosen placement, to more memory, for speed.
 
     the view changes, or a deadline ──▶ `next_move` ──▶ search for plans ──▶ guards again ──▶ load ahead, new epoch
 
-`disk_failover`, `chosen_returns` and `slow_placements` search for the plans. A move creates a new epoch, as a hand-over
-does, so running responses continue.
+`disk_failover`, `chosen_returns`, `restorations` and `slow_placements` search for the plans. A move creates a new epoch,
+as a hand-over does, so running responses continue.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.ticks import next_tick, tick_seconds
+from meshinfer.planning.capacity.reductions import Merits
 from meshinfer.serving.dormancy import wake_mesh
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.chosen_returns import ChosenReturns
@@ -34,6 +35,7 @@ from meshinfer.serving.placement.move_gate import (
     next_move,
 )
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.restorations import Restorations
 from meshinfer.serving.placement.slow_placements import SlowPlacements
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.messages import ChosenPlacement
@@ -50,7 +52,7 @@ If every retry did, the mesh would stay awake for as long as the model does not 
 class VoluntaryMoves:
     """Moves the instances for which this node decides; `run` starts the service.
 
-    `disks`, `chosen` and `speed` each search for one kind of move. None disables that kind.
+    `disks`, `chosen`, `restore` and `speed` each search for one kind of move.
     """
 
     def __init__(
@@ -59,10 +61,11 @@ class VoluntaryMoves:
         planner: PlannerService,
         disks: DiskFailovers,
         chosen: ChosenReturns,
+        restore: Restorations,
         speed: SlowPlacements,
     ) -> None:
         self._node, self._planner = this_node, planner
-        self._disks, self._chosen, self._speed = disks, chosen, speed
+        self._disks, self._chosen, self._restore, self._speed = disks, chosen, restore, speed
         self._backoffs = defaultdict[InstanceId, MoveBackoff](MoveBackoff)
         self._choices: dict[InstanceId, ChosenPlacement | None] = {}
         """The user's choice under which each instance's back-off was counted."""
@@ -109,6 +112,7 @@ class VoluntaryMoves:
         """Start a task for each move that is due. Returns when the next one is due."""
         self._forget_unloaded(instances, now)
         self._speed.observe(instances)
+        self._restore.observe(instances)
         deadline = math.inf
         for instance in instances:
             key, reasons = instance.instance_id, self._reasons(instance)
@@ -136,7 +140,7 @@ class VoluntaryMoves:
 
     def _reasons(self, instance: Instance) -> MoveReasons:
         reasons = self._chosen.reasons(instance)
-        return reasons._replace(speed_at=self._speed.look_at(instance))
+        return reasons._replace(speed_at=self._speed.look_at(instance), is_reduced=self._restore.is_wanted(instance))
 
     def _observed(self, instance: Instance, reasons: MoveReasons, now: float) -> MoveBackoff:
         """Update the instance's back-off. Every node does that, for its status reports."""
@@ -148,7 +152,7 @@ class VoluntaryMoves:
             self._choices[key], self._backoffs[key] = choice, MoveBackoff(is_away=True, is_on_disk=is_on_disk)
         backoff = self._backoffs[key]
         if instance.state == "ready":
-            backoff.observe(is_on_disk or bool(reasons.chosen), now, is_on_disk=is_on_disk)
+            backoff.observe(is_on_disk or bool(reasons.chosen), now, is_on_disk=is_on_disk, merits=Merits.of(placement))
         return backoff
 
     def _view(self) -> MoveView:
@@ -169,6 +173,8 @@ class VoluntaryMoves:
             if move.kind != "speed":  # `slow_placements` spaces its own searches
                 dormancy = self._node.dormancy
                 is_stale = dormancy.is_dormant and trio.current_time() >= dormancy.woke_at + _REFRESH_SECONDS
+                if move.kind == "restore":  # it may be tried for days, and a dormant node does read its RAM
+                    is_stale &= any(each.pools or each.has_discrete_gpu for each in self._node.mesh.topology().nodes)
                 if is_stale or move.nodes != backoff.tried[0]:
                     await wake_mesh(self._node)
                 backoff.tried = move.nodes, trio.current_time()
@@ -191,6 +197,8 @@ class VoluntaryMoves:
     async def _search(self, instance: Instance, move: NextMove, backoff: MoveBackoff) -> MoveProposal | None:
         if move.kind == "speed":
             return await self._speed.proposal(instance, backoff)
+        if move.kind == "restore":
+            return await self._restore.proposal(instance, move.nodes, backoff)
         # Go from the disk straight to the chosen placement, which saves a second move. Once that has failed, leaving
         # the disk matters more.
         tries_chosen = move.kind == "chosen" or not backoff.failed_loads
@@ -204,7 +212,11 @@ class VoluntaryMoves:
             backoff.add_move(trio.current_time())
         has_moved = False
         try:
-            placed = await self._planner.move(instance, proposal.plans, proposal.transfer_seconds)
+            placed = await self._planner.move(
+                instance, proposal.plans, proposal.transfer_seconds, proposal.is_still_due
+            )
+            if move.kind == "restore":
+                await self._chosen.choices.follow_growth(instance.placement, placed.placement)
             where = ", ".join(map(self._node.called, placed.placement.node_ids))
             log.info("%s moves to %s: %s", instance.placement.model_id, where, proposal.reason)
             has_moved = await end_old_epoch(self._node, self._planner, instance, placed.epoch)

@@ -224,7 +224,7 @@ class PlannerClient:
 
         An instance that another origin has placed meanwhile also satisfies the request, because its pool can grow.
         """
-        request = replace(request, least_pool_tokens=1)
+        request = replace(request if is_repair else request.as_load, least_pool_tokens=1)
         if not is_repair and (chosen := self._last_load(request.model_id)):
             try:
                 workload = replace(chosen.workload, images=chosen.workload.images or request.workload.images)
@@ -232,6 +232,8 @@ class PlannerClient:
                 return await self.eviction.place_first([chosen], True)
             except (NoRoom, BadInput, UnknownModel) as error:
                 log.info("%s is placed without the options of its last load: %s", request.model_id, error)
+                if isinstance(error, NoRoom) and not chosen.is_fixed:
+                    request = replace(request, wanted=chosen.wanted)
         limit = request.workload.context_tokens
         if tokens > limit:
             limit = context_limit((await self._this_node.model_cards.get(request.model_id)).card)
@@ -247,7 +249,7 @@ class PlannerClient:
 
     async def load(self, request: Place) -> Instance:
         """Place a model for a user. Idle models are evicted, and busy ones get `LOAD_WAIT_SECONDS` to become idle."""
-        give_up_at = trio.current_time() + LOAD_WAIT_SECONDS
+        request, give_up_at = request.as_load, trio.current_time() + LOAD_WAIT_SECONDS
         with self.eviction.claim(request.model_id) as wait_for:
             while True:
                 self.load_records.note_use(request.model_id)
@@ -300,12 +302,12 @@ class PlannerClient:
         """Return the options of the model's last load, with this node's KV cache format and slot limit if they have none."""
         request = self.loads.options_for(model_id)
         if request is None or request.placement is not None:
-            return request
+            return request and request.as_load
         constraints = request.constraints
         if constraints.kv_cache in {"", "auto"}:
             constraints = constraints.with_kv_choice(self._this_node.settings.kv_cache)
         most = constraints.max_concurrency or self._usual_constraints(request.workload).max_concurrency
-        return replace(request, constraints=replace(constraints, max_concurrency=most))
+        return replace(request, constraints=replace(constraints, max_concurrency=most)).as_load
 
     def _check_not_deleted(self, instance: Instance | Placed) -> None:
         """Raise Refused if a user has unloaded `instance`, so that a pending request does not reload the model.

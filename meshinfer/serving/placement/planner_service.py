@@ -25,7 +25,7 @@ a member has announced a wrong epoch.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -35,6 +35,7 @@ from meshinfer.base.errors import NoRoom, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
+from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.files.downloads import as_if_everywhere, fetches_in
 from meshinfer.planning.files.stored_layers import missing_layers
@@ -165,7 +166,7 @@ class PlannerService:
         await self._await_link_reports(request.model_id)  # before taking the lock, so that requests wait in parallel
         async with self._planning.hold(request.model_id):
             if (existing := self._usable_instance(request)) is not None:
-                return _placed(existing)
+                return await self._with_wishes(existing, request)
             if request.replaces and (running := self.replaceable(request.model_id)):
                 return await self._replace(request, running)
             instance_id, old, epoch = self._unused_instance_id(request)
@@ -179,6 +180,23 @@ class PlannerService:
                     # Keep the old instance: it serves other origins, and the requester's link to it may recover.
                     return _placed(current)
                 raise
+
+    async def _with_wishes(self, existing: Instance, request: Place) -> Placed:
+        """Return `existing`. If it is reduced, a user's load first replaces what it wants back, in a new epoch."""
+        old, is_users_load = existing.placement, request.wanted and not request.least_pool_tokens
+        if not (is_users_load and existing.state == "ready" and reductions(old) and request.wanted != old.wanted):
+            return _placed(existing)
+        card = await self.card_for(Place(old.model_id, Workload(), Constraints()), existing)
+
+        async def candidates(silent: frozenset[NodeId]) -> Candidates:
+            return await self._candidates.same_seats(card, existing.instance_id, old, silent), ()
+
+        try:
+            return await self._leasing.place_best(
+                existing.instance_id, existing.epoch + 1, candidates, is_repair=True, wanted=request.wanted
+            )
+        except NoRoom:  # the load is satisfied all the same
+            return _placed(existing)
 
     async def place_copy(self, source: Instance, plan: Plan) -> Placed:
         """Place `plan` as an extra instance of `source`, or as its next epoch if the seats are the same.
@@ -323,11 +341,17 @@ class PlannerService:
             instance.instance_id, epoch, fixed, is_repair=True, still_serving=instance
         )
 
-    async def move(self, instance: Instance, plans: Sequence[Plan], transfer_seconds: float = 0.0) -> Placed:
+    async def move(
+        self,
+        instance: Instance,
+        plans: Sequence[Plan],
+        transfer_seconds: float = 0.0,
+        is_still_due: Callable[[], bool] = lambda: True,
+    ) -> Placed:
         """Move a working instance to the first of `plans` whose nodes grant the leases.
 
         The old epoch keeps serving while the new seats load. The time limit for that loading grows by twice
-        `transfer_seconds`, the predicted time to move files and KV caches.
+        `transfer_seconds`, the predicted time to move files and KV caches. A plan with an automatic draft model keeps it.
 
         Raises:
             NoRoom: no plan is accepted, or the instance has changed meanwhile. Refused: it was deleted or broke.
@@ -349,7 +373,9 @@ class PlannerService:
             still_serving=instance,
             ahead_seconds=seconds,
             request=request,
+            drafts=not any(each.placement.auto_draft for each in plans),
             is_voluntary=True,
+            is_still_due=is_still_due,
         )
 
     async def drop_draft_and_slots(self, instance: Instance) -> None:
@@ -468,7 +494,12 @@ class PlannerService:
                 await self.delete(instance, is_automatic=True)
         epoch = first.epoch + 1
         return await self._leasing.place_best(
-            first.instance_id, epoch, _fixed_if(request.is_fixed, candidates), is_repair=True, request=request
+            first.instance_id,
+            epoch,
+            _fixed_if(request.is_fixed, candidates),
+            is_repair=True,
+            request=request,
+            wanted=request.wanted,
         )
 
     async def _plan_and_place(
@@ -503,8 +534,11 @@ class PlannerService:
             epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
         load = None if old or before or request.copy_depth else request
         has_cut = load is None or self._previous(load, None) is not None
+        # An inference request that repairs an instance does not override the options of its load.
+        repaired = (old or before) if request.least_pool_tokens or not request.wanted else None
+        wanted = repaired.placement.wanted if repaired else request.wanted
         placed = await self._leasing.place_best(
-            instance_id, epoch, fixed, is_repair=old is not None, request=load, has_cut=has_cut
+            instance_id, epoch, fixed, is_repair=old is not None, request=load, has_cut=has_cut, wanted=wanted
         )
         if before and satisfies(before.placement, request) and not placed.placement.stands_in_for:
             self.substitutes[instance_id] = placed.epoch, before

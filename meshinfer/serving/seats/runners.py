@@ -149,6 +149,8 @@ class SeatRunners:
         """Called when a runner exhausts a memory pool other than the main one, with the pool's name and its usable bytes."""
         self.on_fault: Callable[[RunnerFault], None] = lambda _fault: None
         """Called when a runner has a device fault, before the seat's failure is announced."""
+        self.on_conversation: Callable[[ModelId, int], None] = lambda _model_id, _tokens: None
+        """Called at each heartbeat of a runner with sessions, with the tokens in their KV caches."""
         self.before_load: _BeforeLoad = _nothing
         """Awaited before a seat's runner starts. It gets a function that waits for the seat's files, and may fail the seat."""
         self.after_load: Callable[[HeldRunner], Awaitable[None]] = _nothing
@@ -447,6 +449,8 @@ class SeatRunners:
         if isinstance(message, Heartbeat):
             self._history.count_steps(held, message)
             held.heartbeat = message
+            if message.sessions:
+                self.on_conversation(held.placement.model_id, message.cached_tokens)
             if message.has_computed_nan:
                 self._report_fault(held, "the CPU computed NaN or infinity")
             if not held.placement.embedder and (message.sessions or message.waiting or message.busy_seconds):

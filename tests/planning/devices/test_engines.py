@@ -106,7 +106,10 @@ def test_a_faulty_gpu_leaves_its_model_to_the_cpu_or_is_named_in_the_refusal():
     posted = validate_placement(on_gpu, mesh(faulty(SMALL)), SMALL)
     assert isinstance(posted, Refusal)
     assert "engine trust" in posted.explanation
-    assert [bool(repairs(on_gpu, [0], mesh(node), SMALL)) for node in (PC, faulty(SMALL))] == [True, False]
+    split = best(MEDIUM, MAC, PC).placement
+    for node, uses_gpu in (PC, True), (faulty(MEDIUM), False):
+        repaired = repairs(split, [split.node_ids.index(PC.node_id)], mesh(MAC, node), MEDIUM)
+        assert any(seat.offload.gpus for each in repaired for seat in each.placement.seats) == uses_gpu
     less_ram = {"memory_usable_bytes": 14 * GIB}
     assert best(MEDIUM, replace(PC, **less_ram))
     assert refusal_error(preview(MEDIUM, replace(faulty(MEDIUM), **less_ram)).refusals[0]).reason == "faulty_gpu"
