@@ -56,6 +56,7 @@ FOUND = {
         5, ((0, "batch", 1), (0, "file", 3), (2, "pry", 1), (3, "pry", 5), (9, "replace_key", 1))
     ),
     "the planner has not seen an eviction": RunScript(501741, ((3, "script", 53222), (3.25, "script", 38857))),
+    "eight bits stay": RunScript(1, ((0, "short_memory", 1),)),
     "two updates overlap": RunScript(
         445812144, ((0, "background_response", 13457), (0.5, "update", 55879), (5.5, "update", 50147))
     ),

@@ -36,7 +36,9 @@ def laptops(model: Any = MODEL, load_seconds: float = 0.5) -> Cluster:
         return replace(card, computes_float32=True, keeps_weights=True)
 
     speed, settings = FakeSpeed(load_seconds=load_seconds, step_seconds=0.2), {"standby": False}
-    return Cluster(random.Random(1), memory_bytes=SMALL_MIB * MIB, model=model, speed=speed, equip=cpu, settings=settings)
+    return Cluster(
+        random.Random(1), memory_bytes=SMALL_MIB * MIB, model=model, speed=speed, equip=cpu, settings=settings
+    )
 
 
 def offer(node: SimNode, mib: int) -> None:

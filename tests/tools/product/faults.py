@@ -5,18 +5,21 @@ from __future__ import annotations
 import random
 import sqlite3
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import trio
 
+from meshinfer.base.units import MIB
 from tests.tools.product.history import RunHistory, action
-from tests.tools.product.laptops import SimHousehold
+from tests.tools.product.laptops import MODELS, SimHousehold
+from tests.tools.product.promises import check_error, reduced_instances
 
 _SECONDS = (0.5, 3, 12, 30)
 """How long a fault lasts. The longest exceeds the time for which a request waits for a laptop."""
+_LONG_PROMPT_TOKENS, _BYTES_FOR_8_BITS = 700, 23 * MIB
 
 
 @action("world")
@@ -79,6 +82,26 @@ async def _other_program(history: RunHistory, rng: random.Random) -> None:
             this_node.announce(memory_usable_bytes=usable, memory_ceiling_bytes=card.memory_usable_bytes)
             await trio.sleep(rng.choice(_SECONDS))
             this_node.announce(memory_usable_bytes=card.memory_usable_bytes)
+
+
+@action("world")
+async def _short_memory(history: RunHistory, rng: random.Random) -> None:
+    """Other programs leave one laptop just enough for a long prompt in 8 bits, and the others nothing."""
+    free = [each.node.serving.this_node for each in history.household.members if each.is_up and not each.is_taken]
+    with ExitStack() as undo:
+        for index in range(len(free)):
+            if laptop := undo.enter_context(history.taking(rng, "another program")):
+                this_node = laptop.node.serving.this_node
+                card = this_node.own_card()
+                usable = max(card.memory_promised_bytes, 0 if index else _BYTES_FOR_8_BITS)
+                this_node.announce(memory_usable_bytes=usable, memory_ceiling_bytes=card.memory_usable_bytes)
+                undo.callback(this_node.announce, memory_usable_bytes=card.memory_usable_bytes)
+        await trio.sleep(1)
+        model, body = MODELS[2].model_id, {"prompt": "x" * _LONG_PROMPT_TOKENS, "max_tokens": 3}
+        with history.demanding(model, 0, "") as demand:
+            reply = await history.entry(rng).call("POST", "/v1/completions", {"model": model, **body})
+        check_error(history, demand, reply.code, reply)
+        history.outcomes += [f"reduced {name}" for each in await reduced_instances(history) for name in each["reduced"]]
 
 
 @action("world")

@@ -28,6 +28,7 @@ Topic = Literal[
     "deletion",
     "progress",
     "rest",
+    "restored",
 ]
 """The promises. `promises.py` states each."""
 RECOVERY_SECONDS = 25.0

@@ -14,6 +14,7 @@
 | deletion | Deleted data is not served, and is in no file. |
 | progress | All accepted work ends, and the mesh does not stand idle beside it. |
 | rest | No session, claim, lease or task is left, nothing has raised, and the mesh becomes dormant. |
+| restored | In a calm, idle mesh with enough memory, no model stays reduced. Until then it says so. |
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import Any, cast
 
 import trio
 
+from meshinfer.base.units import GIB
 from meshinfer.testing.clocks import shared_time
 from meshinfer.testing.guarantees import TYPED, agreement_violations, trace_violations
 from meshinfer.testing.witness import read_node
@@ -43,6 +45,8 @@ _IDLE_SECONDS = 75.0
 """How long the healthy mesh may compute nothing beside unfinished work. A batch's longest pause is 60 s."""
 _WORK_SECONDS = 900.0
 _REST_SECONDS = 150.0
+_RESTORE_SECONDS = 3600.0
+"""The longest conversation counts as in use for 256 s, and each loss doubles a wait of 60 s."""
 _AFTER_DISTURBANCE = TYPED | {
     *("refused", "disconnected", "invalid_api_key", "previous_response_not_found", "context_length_exceeded")
 }
@@ -329,6 +333,42 @@ async def check_rest(history: RunHistory) -> None:
             await trio.sleep(1)
     for what in left() + [f"a handler failed: {each!r}" for each in household.network.failures]:
         history.require(False, "rest", what)
+
+
+async def reduced_instances(history: RunHistory) -> list[Any]:
+    """The instances with less than the settings ask for. No action chooses a KV format or sizes."""
+    laptop = history.entry(random.Random(0))
+    settings, listed = laptop.node.serving.this_node.settings, await laptop.call("GET", "/instance")
+    found = list[Any]()
+    for each in listed.json["instances"] if listed.status == 200 else ():
+        placement = each["placement"]
+        is_full = placement.get("embedder") or (
+            placement.get("kv_cache") != "q8"
+            and placement["concurrency"] >= settings.concurrency
+            and placement["context_tokens"] * placement["concurrency"] >= settings.context_tokens * settings.concurrency
+        )
+        history.require(bool(is_full) != ("reduced" in each), "restored", f"it does not say what it lacks: {each}")
+        found += [] if is_full else [each]
+    return found
+
+
+async def check_restored(history: RunHistory) -> None:
+    """If a model is reduced, give the mesh ample memory: on one laptop, unless the owner has chosen laptops."""
+    if not await reduced_instances(history):
+        return
+    members = history.household.members
+    has_choice = any(each.placement.is_fixed for each in members[0].node.instances())
+    for laptop in members if has_choice else [history.entry(random.Random(len(history.log)))]:
+        history.note(f"{laptop.name} gets ample memory")
+        laptop.node.serving.this_node.announce(memory_usable_bytes=GIB)
+    deadline = shared_time() + _RESTORE_SECONDS
+    while left := await reduced_instances(history):
+        history.require(shared_time() < deadline, "restored", f"{left[0]['model_id']} keeps {left[0].get('reduced')}")
+        await trio.sleep(60)
+    history.outcomes.append("model restored")
+    await check_rest(history)
+    await trio.sleep(600)
+    history.require(not await reduced_instances(history), "restored", "a model is reduced again")
 
 
 def found_in(home: Path, canaries: list[bytes]) -> list[bytes]:

@@ -127,6 +127,7 @@ async def _play(result: RunResult) -> None:
                     await promises.check_privacy(history)
                     await promises.check_objects(history)
                     await promises.check_rest(history)
+                    await promises.check_restored(history)
                     nursery.cancel_scope.cancel()
 
 
