@@ -57,6 +57,9 @@ FOUND = {
     ),
     "the planner has not seen an eviction": RunScript(501741, ((3, "script", 53222), (3.25, "script", 38857))),
     "eight bits stay": RunScript(1, ((0, "short_memory", 1),)),
+    "a repair undoes a move": RunScript(
+        114, ((0, "faulty_gpu", 114), (0, "batch", 46452), (3, "long_request", 25179), (6, "batch", 62376))
+    ),
     "two updates overlap": RunScript(
         445812144, ((0, "background_response", 13457), (0.5, "update", 55879), (5.5, "update", 50147))
     ),

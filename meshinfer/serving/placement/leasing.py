@@ -113,13 +113,14 @@ class Leasing:
         is_voluntary: bool = False,
         wanted: Reservation | None = None,
         is_still_due: Callable[[], bool] = lambda: True,
+        yields_to: Callable[[Instance], bool] | None = None,
     ) -> Placed:
         """Lease and commit the first candidate that all its nodes accept.
 
         The cause of a failed attempt determines what is tried next:
 
             a node does not answer                  new plans without it
-            a node has seen a newer epoch           the same plans, in a higher epoch
+            a node has seen a newer epoch           the same plans, in a higher epoch, unless it `yields_to` that
             a node has promised its memory          the next plan; after the last one, new plans once gossip has arrived
             a node knows of an earlier deletion     the same plans, in a later epoch; a repair is aborted
 
@@ -140,6 +141,7 @@ class Leasing:
             is_voluntary: whether loading ahead ends when a node of the candidate pauses or leaves.
             wanted: what a load asks for. By default, what the previous epoch or the candidate has wanted.
             is_still_due: asked after loading ahead. If it returns False, the seats that were loaded lapse.
+            yields_to: whether a newer epoch, which a node reports, makes this placing needless.
 
         Raises:
             NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
@@ -179,6 +181,8 @@ class Leasing:
                     return placed
                 if tried.silent and self._this_node.mesh.is_resuming():
                     raise PeerLost(f"this node has just resumed from suspend: {tried.why}", do="try again in a moment")
+                if tried.is_stale and yields_to and (newer := await self._newer(instance_id, begun_epoch, yields_to)):
+                    return Placed(instance_id, newer.epoch, newer.placement)
                 failures.append(tried.why)
                 error = OldEpochLost if tried.is_committed else error
                 silent |= tried.silent
@@ -198,6 +202,21 @@ class Leasing:
         summary = "the laptops do not accept their layers"
         what = f"the nodes do not accept their layers: {failures[0][:500]}{more}"
         raise error(what, do="try again in a moment", reason="busy", summary=summary)
+
+    async def _newer(self, instance_id: InstanceId, epoch: int, suits: Callable[[Instance], bool]) -> Instance | None:
+        """Wait briefly for another node's committed placement from `epoch` on.
+
+        A move closes the old epoch's channels before gossip shows the new one. A repair would undo that move.
+        """
+
+        def newer() -> Instance | None:
+            found = self._this_node.instance(instance_id)
+            return (
+                found if found and found.epoch >= epoch and not found.has_uncommitted_seats and suits(found) else None
+            )
+
+        await wait_for_view(self._this_node.mesh, lambda: newer() is not None, NEWS_SECONDS)
+        return newer()
 
     async def _await_rival(self, instance_id: InstanceId, refused: Sequence[Plan], planned_in: Topology) -> None:
         """Wait until the view shows the other instance that has taken the memory of the `refused` plans.

@@ -537,8 +537,20 @@ class PlannerService:
         # An inference request that repairs an instance does not override the options of its load.
         repaired = (old or before) if request.least_pool_tokens or not request.wanted else None
         wanted = repaired.placement.wanted if repaired else request.wanted
+
+        def ends_repair(newer: Instance) -> bool:
+            is_usable = self._this_node.is_usable(newer, request.out_of_reach)
+            return is_usable and (not is_requested or satisfies(newer.placement, request))
+
         placed = await self._leasing.place_best(
-            instance_id, epoch, fixed, is_repair=old is not None, request=load, has_cut=has_cut, wanted=wanted
+            instance_id,
+            epoch,
+            fixed,
+            is_repair=old is not None,
+            request=load,
+            has_cut=has_cut,
+            wanted=wanted,
+            yields_to=ends_repair if old else None,
         )
         if before and satisfies(before.placement, request) and not placed.placement.stands_in_for:
             self.substitutes[instance_id] = placed.epoch, before
