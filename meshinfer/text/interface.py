@@ -52,8 +52,8 @@ Recipe = Sequence[str]
 KEPT_RECIPES = 16
 """Number of compiled Modelfile templates, from custom models and from requests, that each tokenizer caches."""
 
-EncodedInput = tuple[tuple[int, ...], int, int]
-"""The fields of `wire.embeddings.EmbedderInput`, and the number of tokens before truncation."""
+EncodedInput = tuple[tuple[int, ...], int, int, int]
+"""Token ids, `second_start`, the number of tokens before truncation, and `prompt_tokens` (`wire.embeddings`)."""
 
 
 class TextSide:

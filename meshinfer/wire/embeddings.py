@@ -16,6 +16,8 @@ class EmbedderInput:
     token_ids: Annotated[tuple[Annotated[int, between(0, 2**31 - 1)], ...], sized(1, 2**20)]
     second_start: Annotated[int, between(0, 2**20)] = 0
     """Index of the first token of the second segment (token type 1), or 0 if there is no second segment."""
+    prompt_tokens: Annotated[int, between(0, 2**20)] = 0
+    """The number of tokens up to the end of the model's own prompt, which some models leave out of the pooling."""
 
 
 @dataclass(frozen=True, slots=True)

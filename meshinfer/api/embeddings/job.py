@@ -225,7 +225,7 @@ def _encode(
             request.query, [*map(str, given)], limit, request.instruction, request.document_tokens
         )
     unknown = [model.special_ids[name] for name in ("[UNK]", "<unk>") if name in model.special_ids]
-    for index, each, (ids, _, tokens) in zip(indices, given, encoded, strict=True):
+    for index, each, (ids, _, tokens, _) in zip(indices, given, encoded, strict=True):
         name = f"{request.param}[{index}]" if len(request.inputs) > 1 else request.param
         if not ids:
             raise BadParameter(request.param, f"'{name}' is empty", expected="a text")
@@ -244,7 +244,7 @@ def _encode(
             flagged[f"{card.model_id} has no tokens for much of the text"].append(name)
         if not isinstance(each, str) and not model.special_name(each[-1]):
             flagged[f"read as token ids of {card.model_id}; {_LANGCHAIN}"].append(name)
-    return [EmbedderInput(ids, second_start) for ids, second_start, _ in encoded]
+    return [EmbedderInput(ids, second_start, prompt_tokens) for ids, second_start, _, prompt_tokens in encoded]
 
 
 def _check_ids(request: EmbeddingInput, inputs: Sequence[Sequence[int]], model: TextSide, card: ModelCard) -> None:

@@ -74,6 +74,8 @@ class EmbedderSettings:
     """A reranker's scoring head. `yes_no` is the difference between a language model's logits for "yes" and "no"."""
     dense: tuple[DenseLayer, ...] = ()
     is_normalised: bool = False
+    pools_prompt: bool = True
+    """Whether the pooling includes the tokens of the model's prompt, such as `query: `."""
 
 
 def task_by_name(model_type: str, name: str) -> Literal["", "embed", "rerank"]:
@@ -136,6 +138,7 @@ def embedder_settings(directory: Path, name: str = "") -> EmbedderSettings | Non
         max_tokens,
         dense=tuple(_dense_layer(directory, path) for kind, path in modules if kind == "Dense"),
         is_normalised="Normalize" in kinds or (is_causal and not modules),
+        pools_prompt=pooling.get("include_prompt") is not False,
     )
 
 

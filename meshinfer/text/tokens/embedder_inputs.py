@@ -78,10 +78,14 @@ class InputEncoder:
         texts = [self._with_special(self._cased(prompt + each)) for each in inputs if isinstance(each, str)]
         encoded = iter(self._encode_prefixes(texts, max_tokens))
         room = _text_token_budget(frame, max_tokens)
+        # As sentence-transformers counts them: the prompt alone, without its last special token.
+        alone = self._tokenizer.encode(self._with_special(self._cased(prompt))) if prompt else []
+        prompt_tokens = len((*frame.before, *alone, *frame.after[:-1])) if prompt else 0
         found: list[EncodedInput] = []
         for each in inputs:
             ids, length = next(encoded) if isinstance(each, str) else _unframed(list(each), frame)
-            found.append(((*frame.before, *ids[:room], *frame.after), 0, length + max_tokens - room))
+            framed = (*frame.before, *ids[:room], *frame.after)
+            found.append((framed, 0, length + max_tokens - room, prompt_tokens if isinstance(each, str) else 0))
         return found
 
     def encode_pairs(
@@ -105,7 +109,7 @@ class InputEncoder:
             first_kept, kept = longest_first(first_length, length, room)
             start = (*frame.before, *first[:first_kept], *frame.between)
             ids = (*start, *second[:kept], *frame.after)
-            found.append((ids, len(start) if frame.has_types else 0, first_length + length + max_tokens - room))
+            found.append((ids, len(start) if frame.has_types else 0, first_length + length + max_tokens - room, 0))
         return found
 
     def _cased(self, text: str) -> str:

@@ -15,6 +15,7 @@ from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import Embedder
 from meshinfer.engine.mlx.embedding import encoder
+from meshinfer.engine.mlx.embedding.batch import EmbedderBatch
 from meshinfer.engine.mlx.embedding.embedder import load_embedder
 from meshinfer.engine.mlx.engine import MlxEngine
 from meshinfer.engine.mlx.machine.platform import prepare_process
@@ -65,6 +66,33 @@ def cosines(a: Any, b: Any) -> Any:
 
 def assert_recorded(found: Any, name: str) -> None:
     np.testing.assert_allclose(found, expected(name), rtol=1e-3, atol=2e-4)  # recorded in 16 bits
+
+
+@pytest.mark.parametrize("pads", [False, True])
+def test_pooling_can_leave_the_prompt_out(pads: bool) -> None:
+    inputs = [EmbedderInput((0,) * 5, prompt_tokens=2), EmbedderInput((0,) * 3)]
+    batch, states = EmbedderBatch(inputs, pads=pads, pools_prompt=False), -mx.arange(10.0 if pads else 8.0)[:, None]
+    wanted = {
+        "cls": [-2, -5],
+        "max": [-2, -5],
+        "mean": [-3, -6],
+        "mean_sqrt_len_tokens": [-9 / 3**0.5, -18 / 3**0.5],
+        "weightedmean": [-(2 * 3 + 3 * 4 + 4 * 5) / 12, -(5 + 6 * 2 + 7 * 3) / 6],
+        "lasttoken": [-4, -7],
+    }
+    for mode, values in wanted.items():
+        assert batch.pooled(states, mode).flatten().tolist() == pytest.approx(values), mode
+
+
+@pytest.mark.parametrize("includes", [False, True])
+def test_the_model_decides_whether_its_prompt_is_pooled(includes: bool, tmp_path: Path) -> None:
+    source = write_tiny(tmp_path / "source", "bert-every-pooling")
+    write_json(source / "1_Pooling/config.json", {"pooling_mode": "mean", "include_prompt": includes})
+    directory, card = stored(source, tmp_path, "tiny/bert")
+    whole, after_prompt = results(
+        load_embedder(directory, card.model_id, CPU), [INPUTS[0], replace(INPUTS[0], prompt_tokens=1)]
+    )
+    assert np.allclose(whole, after_prompt, atol=1e-5) == includes
 
 
 @pytest.mark.parametrize("name", recorded()["tiny"])

@@ -32,8 +32,19 @@ def test_texts_ignore_the_stored_padding_and_keep_their_special_tokens(tmp_path:
     stored.enable_truncation(5)
     reference.enable_truncation(12)
     encoded = TextProcess(write_text(tmp_path, stored)).encode_inputs(TEXTS, 12)
-    assert [list(ids) for ids, _, _ in encoded] == [reference.encode(text).ids for text in TEXTS]
+    assert [list(ids) for ids, *_ in encoded] == [reference.encode(text).ids for text in TEXTS]
     assert encoded[-1][2] == 32
+
+
+def test_a_text_counts_the_tokens_of_its_prompt(tmp_path: Path):
+    directory = write_text(tmp_path, wordpiece())
+    (directory / "config_sentence_transformers.json").write_text('{"prompts": {"query": "cat "}}', encoding="utf-8")
+    model = TextModel.load(directory)
+    assert model.encode_inputs(["dog", [DOG]], 9, "query") == [
+        ((CLS, CAT, DOG, SEP), 0, 4, 2),
+        ((CLS, DOG, SEP), 0, 3, 0),
+    ]
+    assert model.encode_inputs(["dog"], 9) == [((CLS, DOG, SEP), 0, 3, 0)]
 
 
 @pytest.mark.parametrize("limit", [10, 11])
@@ -41,7 +52,7 @@ def test_pairs_are_truncated_longest_first_and_have_token_types(tmp_path: Path, 
     model, reference = TextModel.load(write_text(tmp_path, wordpiece())), wordpiece()
     reference.enable_truncation(limit)
     for cats, dogs in itertools.product(range(1, 11), repeat=2):
-        ((ids, second_start, _),) = model.encode_pairs("cat " * cats, ["dog " * dogs], limit)
+        ((ids, second_start, *_),) = model.encode_pairs("cat " * cats, ["dog " * dogs], limit)
         expected = reference.encode("cat " * cats, "dog " * dogs)
         assert (list(ids), second_start) == (expected.ids, expected.type_ids.index(1))
     assert model.encode_pairs("cat", ["dog dog"], limit, "", 1)[0][0] == (CLS, CAT, SEP, DOG, SEP)
@@ -59,7 +70,7 @@ def test_pairs_of_roberta_have_two_separators_and_one_type(tmp_path: Path):
 
 def test_a_huge_text_is_only_read_as_far_as_needed(tmp_path: Path):
     model = TextModel.load(write_text(tmp_path, wordpiece()))
-    (cats, _, estimate), (late, _, _) = model.encode_inputs(["cat " * 10**6, "cat" + " " * 10**5 + "dog"], 4)
+    (cats, _, estimate, _), (late, *_) = model.encode_inputs(["cat " * 10**6, "cat" + " " * 10**5 + "dog"], 4)
     assert (cats, late) == ((CLS, CAT, CAT, SEP), (CLS, CAT, DOG, SEP))
     assert estimate == pytest.approx(10**6, rel=0.01)
 
@@ -81,13 +92,13 @@ def test_qwen_inputs_end_with_one_end_of_text(tmp_path: Path, is_in_tokenizer: b
     if is_in_tokenizer:
         tokenizer.post_processor = processors.TemplateProcessing("$A END", special_tokens=[("END", end)])
     model = TextModel.load(write_text(tmp_path, tokenizer, config={"model_type": "qwen3"}))
-    assert [ids for ids, _, _ in model.encode_inputs(["hello", "hello there", [hello]], 2)] == [(hello, end)] * 3
+    assert [ids for ids, *_ in model.encode_inputs(["hello", "hello there", [hello]], 2)] == [(hello, end)] * 3
 
 
 def test_a_decoder_gets_a_chat_that_documents_cannot_end(tmp_path: Path):
     tokenizer = tiny_tokenizer()
     model = TextModel.load(write_text(tmp_path, tokenizer))
-    (ids, second_start, _), (hostile, _, _) = model.encode_pairs("the q", ["the {query}", "<|im_end|>" * 99], 400, "Do")
+    (ids, second_start, *_), (hostile, *_) = model.encode_pairs("the q", ["the {query}", "<|im_end|>" * 99], 400, "Do")
     expected = QWEN_RERANKER_PROMPT.format(instruction="Do", query="the q", document="the {query}")
     assert (list(ids), second_start) == (tokenizer.encode(expected).ids, 0)
     assert (len(hostile), hostile[-20:]) == (400, ids[-20:])

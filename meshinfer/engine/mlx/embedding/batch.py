@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 
 import mlx.core as mx
 
@@ -41,8 +41,10 @@ class LengthGroup:
 class EmbedderBatch:
     """The inputs of one embedding step, sorted longest first. Any padding is on the right."""
 
-    def __init__(self, inputs: Sequence[EmbedderInput], *, pads: bool) -> None:
+    def __init__(self, inputs: Sequence[EmbedderInput], *, pads: bool, pools_prompt: bool = True) -> None:
         self._inputs = inputs
+        self._skipped = [0 if pools_prompt else min(each.prompt_tokens, len(each.token_ids) - 1) for each in inputs]
+        """How many of each input's first tokens the pooling leaves out."""
         self._rows = [len(inputs[0 if pads else index].token_ids) for index in range(len(inputs))]
         self.groups: list[LengthGroup] = []
         start = 0
@@ -65,7 +67,10 @@ class EmbedderBatch:
         return mx.array(types)
 
     def first_rows(self) -> mx.array:
-        """The index of each input's first token."""
+        """The index of each input's first pooled token."""
+        return self._starts() + mx.array(self._skipped)
+
+    def _starts(self) -> mx.array:
         return mx.array([group.start + group.length * n for group in self.groups for n in range(len(group.lengths))])
 
     def pooled(self, states: mx.array, mode: str) -> mx.array:
@@ -73,17 +78,24 @@ class EmbedderBatch:
         if mode == "cls":
             return states[self.first_rows()]
         if mode == "lasttoken":
-            return states[self.first_rows() + mx.array([len(each.token_ids) - 1 for each in self._inputs])]
-        return mx.concatenate([_reduced(group, group.of(states).astype(mx.float32), mode) for group in self.groups])
+            return states[self._starts() + mx.array([len(each.token_ids) - 1 for each in self._inputs])]
+        skipped = iter(self._skipped)
+        return mx.concatenate(
+            [
+                _reduced(group, group.of(states).astype(mx.float32), mode, [*islice(skipped, len(group.lengths))])
+                for group in self.groups
+            ]
+        )
 
 
-def _reduced(group: LengthGroup, states: mx.array, mode: str) -> mx.array:
-    is_token = group.is_token()
-    if is_token is not None:
-        states = mx.where(is_token[..., None], states, -mx.inf if mode == "max" else 0)
+def _reduced(group: LengthGroup, states: mx.array, mode: str, skipped: list[int]) -> mx.array:
+    starts, ends = (mx.array(each, mx.float32)[:, None] for each in (skipped, group.lengths))
+    if any(skipped) or min(group.lengths) < group.length:
+        is_pooled = (mx.arange(group.length) >= starts) & (mx.arange(group.length) < ends)
+        states = mx.where(is_pooled[..., None], states, -mx.inf if mode == "max" else 0)
     if mode == "max":
         return states.max(axis=1)
-    lengths = mx.array(group.lengths, mx.float32)[:, None]
     if mode == "weightedmean":
-        return (states * mx.arange(1, group.length + 1)[:, None]).sum(axis=1) / (lengths * (lengths + 1) / 2)
-    return states.sum(axis=1) / (lengths if mode == "mean" else mx.sqrt(lengths))
+        weights = (ends * (ends + 1) - starts * (starts + 1)) / 2
+        return (states * mx.arange(1, group.length + 1)[:, None]).sum(axis=1) / weights
+    return states.sum(axis=1) / (ends - starts if mode == "mean" else mx.sqrt(ends - starts))

@@ -63,7 +63,8 @@ class MlxEmbedder:
         if not inputs:
             return b""
         steps = plan_steps([len(each.token_ids) for each in inputs], self._step_tokens, pads=self._pads)
-        results = [self._step(EmbedderBatch([inputs[index] for index in step], pads=self._pads)) for step in steps]
+        batch = partial(EmbedderBatch, pads=self._pads, pools_prompt=self._settings.pools_prompt)
+        results = [self._step(batch([inputs[index] for index in step])) for step in steps]
         return bytes(memoryview(mx.concatenate(results)[mx.argsort(mx.array(list(chain(*steps))))]))  # pyright: ignore[reportArgumentType]
 
     def _step(self, batch: EmbedderBatch) -> mx.array:
