@@ -111,10 +111,6 @@ def _pre_tokenizer_notes(header: GgufHeader) -> tuple[str, ...]:
     if not (assumed := assumed_pre_tokenizer(header)):
         return (_NO_PRE_TOKENIZER,) if _lacks_pre_tokenizer(header.metadata) else ()
     note = f"The pre-tokenizer {header.metadata[PRE_TOKENIZER]} is unknown, so {assumed} is assumed."
-    # The assumed pre-tokenizer splits numbers into single digits, so a multi-digit token shows that it is the wrong
-    # one.
-    if any(len(text) > 1 and text.isascii() and text.isdigit() for text in _tokens(header.metadata)[0]):
-        return (f"{note} The vocabulary shows that they split numbers differently, which lowers the model's quality.",)
     return (f"{note} If they split texts differently, the model's quality is lower.",)
 
 

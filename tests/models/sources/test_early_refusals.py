@@ -6,6 +6,7 @@ import json
 import shutil
 from collections.abc import Generator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from meshinfer.engine import gguf_model
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats.gguf import read_header, stored_gguf
-from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES
+from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES, llama_refusal
 from meshinfer.models.formats.gguf_names import NAMES_FILE
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
@@ -138,6 +139,13 @@ def test_the_pull_names_what_it_assumes_and_the_model_loads(
     assert TextModel.load(directory).encode_text(text) == expected
     monkeypatch.setattr("meshinfer.text.model.installed_extras", tuple)
     assert TextModel.load(directory).encode_text(text) == expected
+
+
+def test_a_vocabulary_that_refutes_the_assumed_pre_tokenizer_is_refused(model: Path) -> None:
+    header = read_header(model)
+    for pre, is_refused in ("qwen4", True), ("qwen35", False):
+        changed = replace(header, metadata={**header.metadata, PRE: pre, "tokenizer.ggml.tokens": ["1", "12"]})
+        assert ("pre-tokenizer" in llama_refusal(changed)) == is_refused
 
 
 def test_a_conversion_without_sparse_attention_is_named(store: ModelStore, tmp_path: Path) -> None:
