@@ -24,6 +24,7 @@ from meshinfer.testing.cluster import Cluster, SimNode, at_once
 from meshinfer.testing.engine import Step
 from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.testing.witness import SPEED
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.messages import Place
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, SpeedReport
@@ -65,7 +66,7 @@ def probe_of(node: SimNode, model: ModelCard, home: Path) -> SpeedProbe:
         running=running,
         fingerprint=lambda: "simulated",
         ask=ask,
-        arithmetic=False,
+        arithmetic=Arithmetic.AS_STORED,
         in_thread=at_once,
         own_card=this_node.own_card,
     )
