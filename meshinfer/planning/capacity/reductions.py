@@ -64,15 +64,14 @@ def reductions(placement: Placement) -> dict[str, str]:
         return {}
     wanted, has = placement.asked, Merits.of(placement)
     bits = _BITS[wanted.kv_cache or DEFAULT_KV_FORMAT]
-    texts = {
-        "experts": not has.experts and not placement.stands_in_for and "experts on the disk",
-        "kv_cache": has.kv_cache < bits and f"{has.kv_cache}-bit KV cache",
-        "slots": has.slots < wanted.concurrency and f"{has.slots} of {wanted.concurrency} slots",
-        "context": has.context < wanted.pool_tokens
-        and f"KV cache for {has.context:,} of {wanted.pool_tokens:,} tokens",
-        "drafts": not has.drafts and f"no {wanted.draft or 'draft model or MTP head'}",
-    }
-    return {name: text for name, text in texts.items() if text}
+    rows = (
+        ("experts", not (has.experts or placement.stands_in_for), "experts on the disk"),
+        ("kv_cache", has.kv_cache < bits, f"{has.kv_cache}-bit KV cache"),
+        ("slots", has.slots < wanted.concurrency, f"{has.slots} of {wanted.concurrency} slots"),
+        ("context", has.context < wanted.pool_tokens, f"KV cache for {has.context:,} of {wanted.pool_tokens:,} tokens"),
+        ("drafts", not has.drafts, f"no {wanted.draft or 'draft model or MTP head'}"),
+    )
+    return {name: text for name, is_lacking, text in rows if is_lacking}
 
 
 def in_use_seconds(tokens: int) -> float:

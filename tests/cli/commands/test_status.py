@@ -77,6 +77,13 @@ def test_an_extra_instance_is_explained():
     assert ["extra instance" in shown(mesh(MESH, loaded, extra_ids=ids)) for ids in ((), ["7f"])] == [False, True]
 
 
+def test_a_reduced_model_says_what_it_lacks():
+    whole = instance("ready", seat("idA", 0, 6))
+
+    assert "idle: 8-bit KV cache" in shown(mesh(MESH, [{**whole, "reduced": {"kv_cache": "8-bit KV cache"}}]))
+    assert "reduced" not in shown(mesh(MESH, [whole]))
+
+
 def test_disk_use_is_shown_by_purpose():
     use = {"model_bytes": 0, "layer_bytes": 6 * 2**30, "spare_bytes": 2**30, "cache_bytes": 2**20, "replica_bytes": 0}
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.planning.capacity.reductions import Merits
 from meshinfer.serving.absences import STAY_SECONDS
 from meshinfer.serving.instances import AHEAD, Instance
 from meshinfer.serving.placement.move_gate import (
@@ -36,9 +37,10 @@ ON_DISK = replace(WHOLE, seats=(Seat(OWN, 0, 8, offload=Offload(disk_expert_laye
 CASES: dict[MoveKind, tuple[Placement, MoveReasons]] = {
     "disk": (ON_DISK, MoveReasons(SPLIT, speed_at=0.0)),
     "chosen": (WHOLE, MoveReasons(SPLIT, speed_at=0.0)),
+    "restore": (WHOLE, MoveReasons(is_reduced=True)),
     "speed": (WHOLE, MoveReasons(speed_at=0.0)),
 }
-"""In each case, all less urgent moves are wanted too."""
+"""Beside a return, a move for speed is wanted too."""
 
 
 def mesh(own: dict[str, Any] | None = None, other: dict[str, Any] | None = None) -> Topology:
@@ -72,7 +74,7 @@ def test_every_guard_holds_every_move_back(kind: MoveKind) -> None:
 
 
 def test_only_a_more_urgent_move_runs_beside_another() -> None:
-    assert [decide(kind, moving=["chosen"]).at for kind in CASES] == [NOW, math.inf, math.inf]
+    assert [decide(kind, moving=["chosen"]).at for kind in CASES] == [NOW, math.inf, math.inf, math.inf]
 
 
 @pytest.mark.parametrize("kind", ["disk", "chosen"])
@@ -83,6 +85,19 @@ def test_one_node_decides_a_return(kind: MoveKind) -> None:
 def test_a_pending_return_prevents_a_move_for_speed_unless_a_chosen_node_is_away() -> None:
     assert decide("chosen", arrived_at={OWN: 0.0, OTHER: NOW})[:2] == ("chosen", NOW + STAY_SECONDS)
     assert decide("chosen", topology=mesh(other={"draining": True}))[:2] == ("speed", NOW)
+
+
+def test_a_model_that_stays_reduced_still_moves_for_speed() -> None:
+    instance, view = Instance(KEY, 1, WHOLE, "ready", 1.0, ()), MoveView(OWN, mesh(), {})
+    reasons = [MoveReasons(speed_at=at, is_reduced=True) for at in (NOW, NOW + 2)]
+    assert [next_move(instance, each, view, MoveBackoff(), NOW).kind for each in reasons] == ["speed", "restore"]
+
+
+def test_each_reduction_doubles_the_time_for_which_memory_must_stay_free() -> None:
+    backoff, full = MoveBackoff(), replace(WHOLE, wanted=WHOLE.asked)
+    for placement in (full, replace(full, kv_cache="q8")) * 3:
+        backoff.observe(False, NOW, merits=Merits.of(placement))
+    assert backoff.stay_seconds == 4 * STAY_SECONDS
 
 
 def test_a_return_from_disk_is_due_again_when_a_further_node_is_steady() -> None:
