@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import struct
 from collections.abc import Callable, Iterable, Sequence
 
 from meshinfer.base.errors import BadInput
@@ -31,8 +32,9 @@ def embedder_card(weight_bytes: int = 6 * MIB, working_bytes: int = 2 * MIB, nam
 
 
 def exact_vectors(inputs: Iterable[EmbedderInput]) -> bytes:
-    """The vectors that `ExactEmbedder` returns for `inputs`. They are hash bytes, not meaningful floats."""
-    return b"".join(hashlib.shake_128(repr(each).encode()).digest(4 * DIMENSIONS) for each in inputs)
+    """The vectors that `ExactEmbedder` returns for `inputs`. They are hashes, as floats that are never NaN."""
+    hashed = b"".join(hashlib.shake_128(repr(each).encode()).digest(2 * DIMENSIONS) for each in inputs)
+    return b"".join(struct.pack("<f", number / 2**15) for (number,) in struct.iter_unpack("<h", hashed))
 
 
 class ExactEmbedder:
