@@ -77,6 +77,8 @@ class ChunkCost:
     token_seconds: Annotated[float, finite(0)] = 0.0
     other_stages: Annotated[float, finite(0)] = 0.0
     """The time of all other stages together, as a multiple of the slowest stage's time."""
+    full_tokens: Annotated[int, between(0, 65_536)] = 0
+    """The size at which each expert gets enough tokens to be computed efficiently. 0 for a dense model."""
 
     def overlapping_tokens(self, prompt_tokens: int) -> int:
         """The prefill chunk size, a power of two, that is fastest for this prompt in a pipeline.

@@ -17,6 +17,7 @@ from meshinfer.planning.costs.chunk_rule import (
     ALONE_LEAST_TOKENS,
     ALONE_WORK,
     LEAST_TOKENS,
+    LONGEST_SECONDS,
     longest_tokens,
     rounded_tokens,
     timely_tokens,
@@ -40,6 +41,11 @@ _SHARED_WORK = 4
 """
 _FIT_RATIO = 4
 """Two chunks must differ in size by this factor before their times are used to estimate the fixed cost."""
+_TRIAL_SECONDS = 4 * LONGEST_SECONDS
+"""A mixture of experts tries one chunk of up to this time.
+
+Its small chunks are slow per token, so neither their time nor a guess shows how long a large one takes.
+"""
 
 _FIRST_RANGE_TOKENS = 1024
 """Prefill speed is tracked separately for ranges of positions: up to 1024, up to 2048, up to 4096 and so on."""
@@ -74,7 +80,9 @@ class ChunkSize:
         """The largest chunk size while other sessions decode."""
         self._predicted = predicted or ChunkCost()
         self.fixed_seconds = self._predicted.fixed_seconds
-        self._has_large_chunks = most_tokens > PREFILL_CHUNK_TOKENS
+        self._full_tokens = min(most_tokens, self._predicted.full_tokens)
+        self._has_large_chunks = most_tokens > PREFILL_CHUNK_TOKENS or bool(self._full_tokens)
+        self._has_tried_long_chunk = False
         self._expected_seconds = 0.0
         self._token_seconds: dict[int, float] = {}
         """Time of one token in the slowest stage, by range of positions."""
@@ -100,6 +108,7 @@ class ChunkSize:
     def observe(self, position: int, tokens: int, seconds: float) -> None:
         """Record that a chunk from `position` on took `seconds` in the slowest stage."""
         is_short = tokens < self._size(position, is_shared=True)
+        self._has_tried_long_chunk |= tokens >= self._full_tokens or seconds > _TRIAL_SECONDS / 2
         if self._has_large_chunks and tokens >= ALONE_LEAST_TOKENS:
             self._fit_fixed_part(tokens, seconds)
         if is_short and (tokens < MIN_CHUNK_TOKENS or seconds < 2 * self.fixed_seconds):
@@ -148,8 +157,12 @@ class ChunkSize:
                 efficient = max(
                     (2 * _FIT_RATIO * size for size, _ in self._fastest.values()), default=ALONE_LEAST_TOKENS
                 )
-            efficient = min(efficient, longest_tokens(seconds, self.fixed_seconds), self._most_tokens)
-            size = max(min(size, timely), efficient)
+            longest = longest_tokens(seconds, self.fixed_seconds)
+            efficient = min(efficient, longest)
+            if not is_shared:
+                allowed = longest if self._has_tried_long_chunk else max(longest, _TRIAL_SECONDS / seconds)
+                efficient = max(efficient, min(self._full_tokens, allowed))
+            size = max(min(size, timely), min(efficient, self._most_tokens))
         size = within_scores(rounded_tokens(size, largest), position, self._most_scores)
         size = min(size, max(int(size) >> self._halvings, LEAST_TOKENS))
         return rounded_tokens(size, largest)

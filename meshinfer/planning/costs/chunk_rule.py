@@ -88,9 +88,13 @@ def rounded_tokens(size: float, largest: int) -> int:
     return largest if size == largest else 1 << (int(size).bit_length() - 1)
 
 
-def scheduled_chunk_tokens(token_seconds: float, most_tokens: int, fixed_seconds: float = 0.0) -> int:
+def scheduled_chunk_tokens(
+    token_seconds: float, most_tokens: int, fixed_seconds: float = 0.0, full_tokens: int = 0
+) -> int:
     """The chunk size for a prompt that runs alone, given a stage's time per token and fixed time per chunk."""
     if not token_seconds:
         return most_tokens
-    efficient = min(ALONE_WORK * fixed_seconds / token_seconds, longest_tokens(token_seconds, fixed_seconds))
+    efficient = min(
+        max(ALONE_WORK * fixed_seconds / token_seconds, full_tokens), longest_tokens(token_seconds, fixed_seconds)
+    )
     return rounded_tokens(min(max(timely_tokens(token_seconds), efficient), most_tokens), most_tokens)

@@ -14,7 +14,7 @@ from dataclasses import replace
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, fuses_attention
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
-from meshinfer.planning.costs.chunk_rule import full_chunk_end, scheduled_chunk_tokens
+from meshinfer.planning.costs.chunk_rule import full_chunk_end, rounded_tokens, scheduled_chunk_tokens
 from meshinfer.planning.costs.cost import StageSpeed, prefill_time
 from meshinfer.planning.costs.measured import node_rates
 from meshinfer.planning.costs.stage_speeds import llama_stage, mlx_runs
@@ -27,6 +27,8 @@ from meshinfer.topology.speed import ChunkCost
 
 LARGEST_CHUNK_TOKENS = 4096
 """The largest prefill chunk. Its buffers take about 2 GB on each device for gpt-oss-120b."""
+_EXPERT_TOKENS = 32
+"""The tokens that an average expert should get from one chunk. With 8, the CPU kernels take 1.3 to 1.9 times as long."""
 _MEMORY_SHARE = 1 / 8
 """Larger chunks may raise a placement's memory need by this fraction, or by more if it uploads experts.
 
@@ -58,10 +60,14 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
         double, single = (prefill_time(work, stage, size, tokens).seconds / seat.ranks for size in (2 * tokens, tokens))
         times.append((double, single))
     double, single = max(times)
+    sparsity = max(
+        (each.experts // each.experts_per_token for each in card.layers if each.experts_per_token), default=0
+    )
+    full_tokens = min(LARGEST_CHUNK_TOKENS, rounded_tokens(sparsity * _EXPERT_TOKENS, 0)) if sparsity else 0
     if not double:
-        return ChunkCost()
+        return ChunkCost(full_tokens=full_tokens)
     others = math.fsum(each for each, _ in times) / double - 1
-    return ChunkCost(max(0.0, 2 * single - double), (double - single) / tokens, others)
+    return ChunkCost(max(0.0, 2 * single - double), (double - single) / tokens, others, full_tokens)
 
 
 def prompt_padding(card: ModelCard, placement: Placement, cost: ChunkCost) -> int | None:
@@ -82,7 +88,7 @@ def expected_chunk_tokens(
     """The predicted chunk size for a prompt that runs alone. `prompt_tokens=0` means a very long prompt."""
     cost = chunk_cost(card, placement, nodes)
     most_tokens = min(most_tokens, max(PREFILL_CHUNK_TOKENS, cost.overlapping_tokens(prompt_tokens)))
-    return scheduled_chunk_tokens(cost.token_seconds, most_tokens, cost.fixed_seconds)
+    return scheduled_chunk_tokens(cost.token_seconds, most_tokens, cost.fixed_seconds, cost.full_tokens)
 
 
 def holds_scores(card: ModelCard, placement: Placement, nodes: Mapping[NodeId, NodeCard]) -> bool:
@@ -128,7 +134,9 @@ def with_best_chunk(card: ModelCard, placement: Placement, nodes: Sequence[NodeC
 
     tokens = 0
     if any(layer.experts for layer in card.layers):
-        tokens = expected_chunk_tokens(card, placement, nodes, LARGEST_CHUNK_TOKENS)
+        # The speed may not be measured yet, and a low guess must not keep chunks small for as long as the model is loaded.
+        expected = expected_chunk_tokens(card, placement, nodes, LARGEST_CHUNK_TOKENS)
+        tokens = max(expected, chunk_cost(card, placement, nodes).full_tokens)
         most_bytes = math.inf if uploads_experts(placement) else (1 + _MEMORY_SHARE) * need(PREFILL_CHUNK_TOKENS)
         while tokens > PREFILL_CHUNK_TOKENS and need(tokens) > most_bytes:
             tokens //= 2

@@ -49,6 +49,29 @@ def test_plans_assume_the_same_large_chunks(fixed_seconds: float, token_seconds:
     assert scheduled_chunk_tokens(token_seconds, 4096, fixed_seconds) == chunks.tokens(0, 10_000, is_shared=False)
 
 
+@pytest.mark.parametrize("slowness", [1, 4])
+@pytest.mark.parametrize("guess", [0.3, 1, 10])
+def test_slow_small_chunks_of_experts_do_not_keep_chunks_small(slowness: float, guess: float) -> None:
+    """llama.cpp's own kernels give 85 tokens/s with 128 tokens of 3-bit experts, and 290 with 1,024."""
+    chunks, sizes = ChunkSize(1024, predicted=ChunkCost(0.01, slowness * guess / 290, 0, 1024)), list[int]()
+    chunks.expect(1.0)
+    for _ in range(8):
+        sizes.append(tokens := chunks.tokens(0, 10_000, is_shared=False))
+        chunks.observe(0, tokens, slowness * (1.2 + tokens * 0.0023))
+    assert sizes[0] == 1024 or slowness * guess > 9
+    assert sizes[-1] == 1024
+
+
+def test_a_slow_laptop_tries_only_one_long_chunk() -> None:
+    chunks, seconds = ChunkSize(1024, predicted=ChunkCost(0.1, 0.05, 0, 1024)), list[float]()
+    chunks.expect(1.0)
+    for _ in range(4):
+        tokens = chunks.tokens(0, 10_000, is_shared=False)
+        chunks.observe(0, tokens, 0.1 + tokens * 0.05)
+        seconds.append(round(tokens * 0.05))
+    assert seconds == [26, 6, 6, 6]
+
+
 def test_a_short_prompt_still_overlaps_in_the_stages() -> None:
     chunks = ChunkSize(4096, 3, predicted=ChunkCost(0.1, 2e-4, 2.0))
     assert [chunks.tokens(0, each, is_shared=False, prompt_tokens=each) for each in (4000, 100_000)] == [1024, 4096]
