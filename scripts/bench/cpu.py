@@ -250,27 +250,29 @@ def store_float16(file: str) -> None:
     Path(f"{file}.new.safetensors").replace(file)
 
 
-def make_folder(target: str, shape: dict[str, Any] = SHAPE) -> None:
-    """A model for mlx-lm with random weights: 4 bits in groups of 64, scales in bfloat16."""
+def make_folder(target: str, shape: dict[str, Any] = SHAPE, bits: int = 4) -> None:
+    """A model for mlx-lm with random weights in groups of 64, and scales in bfloat16."""
     import mlx.core as mx
     from mlx import nn
     from mlx.utils import tree_flatten, tree_map_with_path
 
     module = importlib.import_module(f"mlx_lm.models.{shape['model_type']}")
     model = module.Model(module.ModelArgs.from_dict(shape))
-    nn.quantize(model, 64, 4)
+    nn.quantize(model, 64, bits)
 
     def filled(path: str, array: mx.array) -> mx.array:
         if array.dtype == mx.uint32:
             return mx.random.randint(0, 2**31 - 1, array.shape, dtype=mx.uint32) * 2
-        value = {"scales": 0.004, "biases": -0.03, "A_log": -2.3}.get(path.rpartition(".")[2], 1.0)
+        value = {"scales": 0.06 / (2**bits - 1), "biases": -0.03, "A_log": -2.3}.get(path.rpartition(".")[2], 1.0)
+        if "num_experts" in shape and "embed_tokens" in path:  # so that the token decides the routing
+            value *= 1000
         return mx.full(array.shape, value, mx.bfloat16)
 
     weights: Any = tree_flatten(tree_map_with_path(filled, model.parameters()))
     folder = Path(target)
     folder.mkdir(exist_ok=True)
     mx.save_safetensors(str(folder / "model.safetensors"), dict(weights), metadata={"format": "mlx"})
-    settings = shape | {"quantization": {"group_size": 64, "bits": 4, "mode": "affine"}}
+    settings = shape | {"quantization": {"group_size": 64, "bits": bits, "mode": "affine"}}
     (folder / "config.json").write_text(json.dumps(settings), encoding="utf-8")
 
 

@@ -1,141 +1,173 @@
-"""Both engines on our CPU kernels, against the last release, llama.cpp, ik_llama.cpp and this machine's limits.
+"""Each kind of file in the catalogue, against the last release, llama.cpp, ik_llama.cpp and this machine's limits.
 
-    python -m scripts.bench.cpu_rival [IK_LLAMA_BENCH] [--shapes hybrid-moe moe] [--tokens 128] [--rounds 7] [--threads 2]
+    python -m scripts.bench.cpu_rival [IK_LLAMA_BENCH] [--kinds Q4_K_M MLX-4bit] [--tokens 64 1024] [--rounds 3]
+                                      [--shape hybrid-moe] [--layers 8] [--experts 256] [--engine mlx]
 
-All sides take the same Q4_K_M file with random weights, and alternate. It has the real model's depth and vocabulary, but fewer
-stored experts (`gguf_shapes.WHOLE_DEPTH`). Our agents answer over HTTP and sample, without speculative decoding. `llama-bench`
-does not sample, and gets its best flags for each column. They are chosen on eight layers.
+All sides take the same file with random weights, and alternate. MLX's files stand against Q4_K_M and Q3_K_M. For each kind, our
+agent starts in a fresh home and chooses its engine. It answers over HTTP and samples, without speculative decoding. `llama-bench`
+does not sample, and gets its best flags for each column. Decode is measured behind the prompt.
 
 Each ratio is the median of the ratios within a round, because a machine's speed drifts. An idle machine is assumed.
-With `--layers`, prefill compares only our own commits fairly: engines skip different parts of a prompt's last layer.
+With few layers, the LM head weighs more than in the real model. `--layers 40 --experts 32` has the real depth, and a token
+reads the real model's bytes.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
+import shutil
 import subprocess
+import sys
 import tempfile
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
 import gguf
 import numpy as np
 
+from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.engine.kernels.build import compiler_options
 from meshinfer.engine.llama.cpu.build import usable_library
 from meshinfer.engine.mlx.cpu.build import targets
+from meshinfer.models.formats.gguf import read_header
+from meshinfer.models.formats.gguf_mlx import BLOCKS, mlx_config
+from meshinfer.models.pull import pull
+from meshinfer.models.store import ModelStore
+from meshinfer.system.hardware.cpu import processor_name
 from meshinfer.system.native.kernel_compiler import ARITHMETIC, FLAGS
 from scripts.bench import assets
-from scripts.bench.gguf_shapes import (
-    EXPERTS_PER_TOKEN,
-    WHOLE_DEPTH,
-    Shape,
-    whole_depth_gguf,
-)
+from scripts.bench.gguf_shapes import EXPERTS_PER_TOKEN, TYPES, WHOLE_DEPTH, Shape, whole_depth_gguf
 from scripts.bench.llama_bench import LlamaBench, Rates, shown
 from scripts.bench.llama_engine import answer
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.code import LAST_RELEASE, unpack_release
-from tests.tools.real_agents import agent_group as agents
-from tests.tools.real_agents.agent_group import AgentGroup, agent_group
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group, instances
 from tests.tools.real_agents.machines import OneMachine
 
-ANSWER_TOKENS, TEMPERATURE = 32, 0.7
-TRIAL_LAYERS, TRIAL_TOKENS = 8, 96
-OURS = {"mlx": "meshinfer on MLX", "llama": "meshinfer on llama.cpp"}
+ANSWER_TOKENS, TEMPERATURE = 64, 0.7
+MLX_KINDS = {"MLX-4bit": (4, "Q4_K_M"), "MLX-3bit": (3, "Q3_K_M")}
+"""The bits of each, and the kind that the rivals get instead."""
+OURS, EARLIER = "meshinfer", "earlier"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("program", nargs="?", type=Path, help="the llama-bench of ik_llama.cpp")
-    parser.add_argument("--shapes", nargs="+", default=["hybrid-moe"], choices=WHOLE_DEPTH)
-    parser.add_argument("--layers", type=int, default=0, help="fewer layers, for a long prompt")
-    parser.add_argument("--experts", type=int, default=0, help="the number of stored experts")
-    parser.add_argument("--tokens", nargs="+", type=int, default=[128])
+    parser.add_argument("--kinds", nargs="+", default=[*TYPES, *MLX_KINDS], choices=[*TYPES, *MLX_KINDS])
+    parser.add_argument("--shape", default="hybrid-moe", choices=WHOLE_DEPTH)
+    parser.add_argument("--layers", type=int, default=8)
+    parser.add_argument("--experts", type=int, help="the number of stored experts; by default the real number")
+    parser.add_argument("--tokens", nargs="+", type=int, default=[64, 1024], help="the prompts' lengths, such as 32768")
     parser.add_argument("--threads", default="2")
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--against", default=LAST_RELEASE, help="a commit; by default the last release")
-    parser.add_argument("--no-llama-cpp", action="store_true")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--engine", choices=("mlx", "llama"), help="instead of the agent's own choice")
+    parser.add_argument("--against", default=LAST_RELEASE, help="a commit, or ''; by default the last release")
     parser.add_argument("--flags", nargs=2, metavar=("PREFILL", "DECODE"), help="for PROGRAM, instead of trials")
+    parser.add_argument("--no-llama-cpp", action="store_true")
+    parser.add_argument("--delete", action="store_true", help="each file after its rows; all have 50 GB together")
     given = parser.parse_args()
+    given.experts = given.experts or {"hybrid-moe": 256, "moe": 128}.get(given.shape, 0)
     os.environ["MESHINFER_THREADS"] = given.threads
-    files = {name: whole_depth_gguf(name, given.layers, given.experts) for name in given.shapes}
-    models = {name: assets.imported(file)[0] for name, file in files.items()}
-    machine = machine_limits(given.threads)
-    note("Limits: {:.1f} GB/s; {:.0f} and {:.0f} billion products/s in int8 and float32.".format(*(each / 1e9 for each in machine)))  # fmt: skip
-    agents.CONCURRENCY, agents.CONTEXT_TOKENS = 1, max(given.tokens) + 256
     if not usable_library():
         raise SystemExit("The CPU kernels for llama.cpp are not built. Run `meshinfer engine install`.")
+    machine = machine_limits(given.threads)
+    print("{}: {:.1f} GB/s; {:.0f} and {:.0f} billion products/s in int8 and float32.\n".format(processor_name(), *(each / 1e9 for each in machine)))  # fmt: skip
+    programs = [given.program] if given.program else []
+    programs += [] if given.no_llama_cpp else [assets.llama_cpp("llama-bench") / "llama-bench"]
+    flags = {LlamaBench.at(each, ("-t", given.threads), ANSWER_TOKENS): tuple[str, ...]() for each in programs}
+    columns = "tokens/s", "against the better rival", "against the last release", "of the machine's limit"
+    header(f"{given.layers} layers of {WHOLE_DEPTH[given.shape].title}", "prompt", *(f"{phase}: {each}" for phase in ("prefill", "decode") for each in columns))  # fmt: skip
     with tempfile.TemporaryDirectory() as earlier:
-        unpack_release(given.against, Path(earlier))
-        with agent(assets.ROOT) as new, agent(assets.ROOT, "llama") as llama, agent(Path(earlier)) as old:
-            groups = {OURS["mlx"]: new, OURS["llama"]: llama, f"{OURS['mlx']} at {given.against[:8]}": old}
-            for name, model in models.items():
-                for group in groups.values():
-                    group.free()
-                    group.add(group.node_ids(), model)
-                    answer(group, model, 64, 4)
-                for tokens in given.tokens:
-                    sides = {
-                        title: partial(answer, group, model, tokens, ANSWER_TOKENS, TEMPERATURE)
-                        for title, group in groups.items()
-                    } | dict(rivals(name, files[name], tokens, given))
-                    depth = f"{given.layers} layers of " if given.layers else ""
-                    compare(f"{depth}{WHOLE_DEPTH[name].title}, {tokens:,} tokens", sides, given.rounds)
-                    prefill, decode = limits(WHOLE_DEPTH[name], files[name], tokens, machine)
-                    row("the machine's limit", f"{prefill:.1f}", "", "", f"{decode:.1f}", "", "")
-                    print()
+        codes = {OURS: assets.ROOT}
+        if given.against:
+            unpack_release(given.against, codes.setdefault(EARLIER, Path(earlier)))
+        for kind in given.kinds:
+            measure_kind(kind, codes, flags, machine, given)
+
+
+def measure_kind(
+    kind: str,
+    codes: Mapping[str, Path],
+    flags: dict[LlamaBench, tuple[str, ...]],
+    machine: Sequence[float],
+    given: argparse.Namespace,
+) -> None:
+    """Print the rows of one kind of file. `flags` has each rival's best flags for the previous kind, and is updated."""
+    bits, gguf_kind = MLX_KINDS.get(kind, (0, kind))
+    file = whole_depth_gguf(given.shape, given.layers, given.experts, gguf_kind)
+    model = as_mlx(file, bits) if bits else assets.imported(file)[0]
+    for rival, known in flags.items():
+        chosen = given.flags if rival.program == given.program else None
+        flags[rival] = chosen or rival.best_flags(file, max(given.tokens), known)
+        note(f"{kind}, {rival.name}: {shown(flags[rival])}")
+    with ExitStack() as running:
+        groups = dict[str, AgentGroup[OneMachine]]()
+        for name, code in codes.items():
+            groups[name] = group = running.enter_context(agent(code, given.engine))
+            answer(group, model, 8, 2)
+            first = answer(group, model, min(1024, max(given.tokens)), 2)[0]
+            engine = instances(group.agents["n0"])[0]["placement"]["engine"]
+            note(f"{kind}, {name}: on {engine}; the first prompt in a fresh home has {first:.0f} tokens/s")
+            group.wait_for_probes()
+        for tokens in given.tokens:
+            sides = {
+                name: partial(answer, it, model, tokens, ANSWER_TOKENS, TEMPERATURE) for name, it in groups.items()
+            }
+            sides |= {rival.name: partial(rival.rates, file, tokens, own) for rival, own in flags.items()}
+            rates, cells = in_turn(sides, given.rounds), list[str]()
+            for column, limit in enumerate(limits(WHOLE_DEPTH[given.shape], file, tokens, machine)):
+                ours = rates[OURS][column]
+                best = max((rates[each.name][column] for each in flags), key=np.median, default=None)
+                others = best, rates[EARLIER][column] if EARLIER in rates else None
+                cells += spread(ours), *("" if each is None else spread(ours / each, 2) for each in others)
+                cells.append(f"{np.median(ours) / limit:.2f}")
+            row(kind, f"{tokens:,}", *cells)
+    if given.delete:
+        file.unlink()
+        shutil.rmtree(ModelStore(assets.STORE).path(model))
 
 
 @contextmanager
-def agent(code: Path, engine: str = "mlx") -> Generator[AgentGroup[OneMachine]]:
-    """A lone agent that runs the package in `code`."""
+def agent(code: Path, engine: str | None = None) -> Generator[AgentGroup[OneMachine]]:
+    """A lone agent in a fresh home, which runs the package in `code`."""
 
     class Machine(OneMachine):
         def prefix(self, name: str) -> tuple[str, ...]:
             return (*super().prefix(name), "env", f"PYTHONPATH={code}", "PYTHONSAFEPATH=1")
 
-    with agent_group(Machine, assets.STORE, 0, 7 * GIB) as group:
-        group.options, group.engines = ("--set", "standby=false", "--engine", engine), (engine,)
+    with agent_group(Machine, assets.STORE, 0, 9 * GIB) as group:
+        group.reserve, group.options = (), ("--set", "keep_alive=-1", *(("--engine", engine) if engine else ()))
         group.start("n0")
-        group.wait_for_probes()
         yield group
 
 
-def rivals(name: str, file: Path, tokens: int, given: argparse.Namespace) -> Iterator[tuple[str, partial[Rates]]]:
-    """The title of each `llama-bench`, and a function that measures it once."""
-    programs = [given.program] if given.program else []
-    programs += [] if given.no_llama_cpp else [assets.llama_cpp("llama-bench") / "llama-bench"]
-    for program in programs:
-        rival = LlamaBench.at(program, ("-t", given.threads), ANSWER_TOKENS)
-        chosen = given.flags if program == given.program else None
-        flags = chosen or replace(rival, answer_tokens=TRIAL_TOKENS).best_flags(
-            whole_depth_gguf(name, given.layers or TRIAL_LAYERS), tokens
-        )
-        yield f"{'ik_' * rival.is_ik}llama.cpp, {shown(flags)}", partial(rival.rates, file, tokens, flags)
+def as_mlx(file: Path, bits: int) -> ModelId:
+    """A model in MLX's format, with the shape and the tokenizer of a GGUF file. The first call makes it."""
+    store, model = ModelStore(assets.STORE), ModelId(f"bench/{file.name.partition('.')[0]}.mlx-{bits}bit")
+    if not store.info(model):
+        config = {key: value for key, value in mlx_config(read_header(file)).items() if key != BLOCKS}
+        with tempfile.TemporaryDirectory(dir=assets.ASSETS) as made:
+            make = "import json, sys; from scripts.bench.cpu import make_folder; make_folder(*json.loads(sys.argv[1]))"
+            assets.run(sys.executable, "-c", make, json.dumps([made, config, bits]))  # it loads MLX
+            for name in ("tokenizer.json", "tokenizer_config.json"):
+                shutil.copy(assets.imported(file)[1] / name, made)
+            pull(made, store, lambda _: None, model)
+    return model
 
 
-def compare(title: str, sides: Mapping[str, Callable[[], Rates]], rounds: int) -> None:
+def in_turn(sides: Mapping[str, Callable[[], Rates]], rounds: int) -> dict[str, np.ndarray]:
+    """Each side's rates of prefill and of decode, by round."""
     rates = {name: list[Rates]() for name in sides}
     for turn in range(rounds):
         for name in list(sides)[:: -1 if turn % 2 else 1]:
             rates[name].append(sides[name]())
-            note(f"  round {turn}, {name}: {rates[name][-1]}")
-    gains = "speed-up on MLX", "on llama.cpp"
-    header(title, "prefill, tokens/s", *gains, "decode, tokens/s", *gains)
-    for name, found in rates.items():
-        cells: list[str] = []
-        for column, own in enumerate(np.transpose(found)):
-            cells.append(spread(own))
-            cells += (
-                "" if name == ours else spread(np.array(rates[ours])[:, column] / own, 2) for ours in OURS.values()
-            )
-        row(name, *cells)
+            note(f"  round {turn}, {name}: {rates[name][-1][0]:.1f} and {rates[name][-1][1]:.1f}")
+    return {name: np.transpose(found) for name, found in rates.items()}
 
 
 def limits(shape: Shape, file: Path, tokens: int, machine: Sequence[float]) -> Rates:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import argparse
 import json
 import random
-import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -32,7 +31,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import WHOLE_DEPTH, whole_depth_gguf
-from scripts.bench.rivals import free_port
+from scripts.bench.rivals_wifi import rival_server
 from scripts.bench.second_laptop import WORDS, PinnedLaptops
 from scripts.bench.tables import header, note, row, spread
 from tests.releases.code import LAST_RELEASE, unpack_release
@@ -93,26 +92,9 @@ def rate_from_rest(group: AgentGroup[Any], model: ModelId, requests: int, seed: 
 
 @contextmanager
 def llama_server(file: Path, layers: int, slots: int, laptops: PinnedLaptops | None) -> Generator[str]:
-    """The URL of llama.cpp's server. On `laptops`, the second runs half of the layers."""
-    programs, port = assets.llama_cpp("llama-server", "ggml-rpc-server"), free_port()
-    url = f"http://127.0.0.1:{port}"
-    command = [programs / "llama-server", "-m", file, "--port", port, "-np", slots, "-c", 256 * slots, "--no-webui"]
-    with ExitStack() as running:
-
-        def start(*words: object) -> None:
-            process = subprocess.Popen([*map(str, words)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-            running.callback(process.wait)
-            running.callback(process.kill)
-
-        if laptops:
-            host = laptops.host("n1")
-            start(*laptops.prefix("n1"), programs / "ggml-rpc-server", "--host", host, "--port", port, "--threads", 1)
-            wait_for("the RPC server listens", 30, lambda: f":{port}" in laptops.run("n1", "ss", "-Hltn"))
-            start(*laptops.prefix("n0"), *command, "-t", 1, "--rpc", f"{host}:{port}", "-ngl", layers // 2)
-            url = laptops.api_url("n0", url)
-        else:
-            start(*command, "-t", 2)
-        wait_for("llama.cpp's server is ready", 600, lambda: HTTP.get(f"{url}/health").is_success)
+    with rival_server(
+        assets.llama_cpp("llama-server", "ggml-rpc-server"), file, layers, f"-np {slots} -c {256 * slots}", laptops
+    ) as url:
         yield url
 
 

@@ -34,8 +34,10 @@ HIDDEN, INNER, LAYERS, HEADS, KEPT_HEADS, VOCABULARY = 2048, 5632, 8, 32, 4, 320
 TEXT_TOKENS = 20
 """llama.cpp rounds activations to 8 bits, so long answers differ where two tokens are almost equally likely."""
 PROMPT = "The first ten numbers are one, two, three,"
-SCALES = {"Q4_1": 2, "Q5_1": 2, "Q4_K": 2, "Q5_K": 2}
-"""How many float16 a block begins with; others have one. That of Q6_K is at its end."""
+SCALES = {"Q4_1": 2, "Q5_1": 2, "Q2_K": 2, "Q4_K": 2, "Q5_K": 2}
+"""The number of float16 scales in a block; other types have one."""
+MEANS = {"Q4_K": 7.5, "Q5_K": 15.5}
+"""The mean of a random integer of these types."""
 
 
 def main() -> None:
@@ -190,7 +192,7 @@ def add_random_matrix(
     scale: float = 1e-4,
     centred: bool = False,
 ) -> None:
-    """`scale` is that of each block. Weights of Q4_K have a positive mean unless they are `centred`."""
+    """`scale` is that of each block. Weights of Q4_K and Q5_K have a positive mean unless they are `centred`."""
     import gguf  # noqa: PLC0415 - only needed once
 
     number = gguf.GGMLQuantizationType[kind]
@@ -202,10 +204,12 @@ def add_random_matrix(
         return
 
     def tofile(file: IO[bytes]) -> None:
-        begin = block_bytes - 2 if kind == "Q6_K" else 0
         scales = np.full(SCALES.get(kind, 1), scale, np.float16)
-        if centred and kind == "Q4_K":
-            scales[1] *= 7.5  # the scale of the minima; four random bits have this mean
+        if centred and kind in MEANS:
+            scales[1] *= MEANS[kind]  # the scale of the minima
+        if kind == "MXFP4":
+            scales = np.array([133 + round(math.log2(scale))], np.uint8)
+        begin = block_bytes - scales.nbytes if kind in ("Q2_K", "Q3_K", "Q6_K") else 0
         for left in range(math.prod(stack) * rows * columns // per_block, 0, -(2**20)):  # a table has gigabytes
             blocks = random.integers(0, 256, (min(left, 2**20), block_bytes), dtype=np.uint8)
             blocks[:, begin : begin + scales.nbytes] = scales.view(np.uint8)

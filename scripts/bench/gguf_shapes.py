@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import gguf
 import numpy as np
@@ -19,8 +19,34 @@ LINEAR_HEADS, LINEAR_WIDTH, TAPS, INTERVAL = 16, 128, 4, 4
 EXPERTS_PER_TOKEN = 8
 STREAMS, LOW_RANK, INDEX_HEADS, INDEX_WIDTH, TABLE_HEADS, TABLE_LAYER = 4, 256, 4, 128, 16, 1
 """The sizes of Qwen 4's hyper-connections, indexer and n-gram table."""
-TYPES = {"Q4_K_M": ("Q4_K", "Q6_K"), "Q4_0": ("Q4_0", "Q4_0")}
-"""The type of most tensors, and that of the output layer and of every second layer's values and down projection."""
+
+
+class Mixture(NamedTuple):
+    """The types in one kind of file."""
+
+    usual: str
+    finer: str
+    """Of every second layer's values."""
+    up: str
+    """Of the gate and up projections, except in a shared expert."""
+    down: tuple[str, str]
+    """Of the down projections, in even and odd layers."""
+    head: str = "Q6_K"
+
+
+TYPES = {
+    "Q4_K_M": Mixture("Q4_K", "Q6_K", "Q4_K", ("Q6_K", "Q4_K")),
+    "Q3_K_M": Mixture("Q3_K", "Q4_K", "Q3_K", ("Q4_K", "Q4_K")),
+    "Q4_0": Mixture("Q4_0", "Q4_0", "Q4_0", ("Q4_0", "Q4_0"), "Q8_0"),
+    "IQ4_NL": Mixture("IQ4_NL", "Q5_K", "IQ4_NL", ("IQ4_NL", "IQ4_NL"), "Q8_0"),
+    "MXFP4_MOE": Mixture("Q8_0", "Q8_0", "MXFP4", ("MXFP4", "MXFP4"), "Q8_0"),
+    "UD-Q4_K_XL": Mixture("Q8_0", "Q8_0", "Q4_K", ("Q5_K", "Q5_K"), "Q8_0"),
+    "UD-IQ4_XS": Mixture("Q6_K", "Q6_K", "IQ4_XS", ("IQ4_XS", "IQ4_XS")),
+    "UD-Q3_K_XL": Mixture("Q6_K", "Q6_K", "IQ3_XXS", ("IQ3_S", "IQ3_S")),
+    "UD-IQ3_XXS": Mixture("Q6_K", "Q6_K", "IQ2_S", ("IQ3_XXS", "IQ3_XXS")),
+    "UD-IQ1_S": Mixture("Q5_K", "Q6_K", "IQ1_S", ("IQ2_XXS", "IQ2_XXS")),
+}
+"""The kinds of GGUF file that the catalogue names. The main type and the head are those of its cards; the rest is typical."""
 
 
 @dataclass(frozen=True)
@@ -72,12 +98,12 @@ WHOLE_DEPTH = {
 Several tokens share more experts than in the real model."""
 
 
-def whole_depth_gguf(name: str, layers: int = 0, experts: int = 0) -> Path:
+def whole_depth_gguf(name: str, layers: int = 0, experts: int = 0, kind: str = "Q4_K_M") -> Path:
     """The file of one of `WHOLE_DEPTH`, with even routing, or with other `layers` or `experts`. The first call makes it."""
     usual = WHOLE_DEPTH[name]
     shape = replace(usual, layers=layers or usual.layers, experts=experts or usual.experts, routes_evenly=True)
-    path = DIRECTORY / f"{name}-{shape.layers}-layers-{shape.experts}-experts.gguf"
-    return path if path.exists() else write_gguf(path, shape)
+    path = DIRECTORY / f"{name}-{shape.layers}-layers-{shape.experts}-experts.{kind}.gguf"
+    return path if path.exists() else write_gguf(path, shape, kind)
 
 
 def shaped_gguf(name: str, kind: str = "Q4_K_M") -> Path:
@@ -105,16 +131,16 @@ def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
     if shape.value_heads:
         writer.add_rope_dimension_sections([11, 11, 10, 0])
     writer.add_layer_norm_rms_eps(1e-6)
-    usual, finer = TYPES[kind]
+    types = TYPES[kind]
     embedding: dict[str, Any] = {"scale": 0.1, "centred": True} if shape.routes_evenly else {}
-    add_random_matrix(writer, "token_embd.weight", vocabulary, shape.hidden, usual, **embedding)
-    add_random_matrix(writer, "output.weight", vocabulary, shape.hidden, finer)
+    add_random_matrix(writer, "token_embd.weight", vocabulary, shape.hidden, types.usual, **embedding)
+    add_random_matrix(writer, "output.weight", vocabulary, shape.hidden, types.head)
     if shape.table_rows:
-        _add_qwen4_parts(writer, shape, usual)
+        _add_qwen4_parts(writer, shape, types.usual)
     else:
         writer.add_tensor("output_norm.weight", np.ones(shape.hidden, np.float32))
     for layer in range(shape.layers):
-        _add_layer(writer, shape, layer, usual, usual if layer % 2 else finer)
+        _add_layer(writer, shape, layer, types)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -145,7 +171,8 @@ def _sizes(shape: Shape) -> dict[str, int]:
     return sizes
 
 
-def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) -> None:
+def _add_layer(writer: Any, shape: Shape, layer: int, types: Mixture) -> None:
+    usual, finer = types.usual, types.usual if layer % 2 else types.finer
     is_hybrid, is_moe = bool(shape.value_heads), bool(shape.experts)
     add_matrix = partial(add_random_matrix, writer, centred=shape.routes_evenly)
     queries, linear = shape.heads * shape.head_width, shape.value_heads * LINEAR_WIDTH
@@ -174,7 +201,9 @@ def _add_layer(writer: Any, shape: Shape, layer: int, usual: str, finer: str) ->
         "down": (shape.hidden, shape.inner),
     }.items():
         tensor = f"blk.{layer}.ffn_{name}{'_exps' if is_moe else ''}.weight"
-        add_matrix(tensor, *size, finer if name == "down" else usual, (shape.experts,) if is_moe else ())
+        add_matrix(
+            tensor, *size, types.down[layer % 2] if name == "down" else types.up, (shape.experts,) if is_moe else ()
+        )
         if is_moe and is_hybrid:
             add_matrix(tensor.replace("_exps", "_shexp"), *size, finer if name == "down" else usual)
             ones["ffn_gate_inp_shexp.weight"] = shape.hidden

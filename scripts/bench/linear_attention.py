@@ -59,7 +59,7 @@ SHAPE: dict[str, Any] = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--types", nargs="+", default=list(TYPES), choices=TYPES, help="for llama.cpp")
+    parser.add_argument("--types", nargs="+", default=["Q4_K_M", "Q4_0"], choices=TYPES, help="for llama.cpp")
     parser.add_argument("--threads", default="2")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--context", type=int, default=256, help="tokens of the prompt")

@@ -12,7 +12,7 @@ from scripts.bench.tables import note
 
 Rates = tuple[float, float]
 """Tokens per second of prefill and decode."""
-TRIAL_TOKENS, CACHE_TRIAL_TOKENS = 512, 4096
+TRIAL_TOKENS, CACHE_TRIAL_TOKENS = 1024, 4096
 """The longest prompts with which flags are tried: most flags, and those that matter with the context."""
 TIE = 1.03
 """A further flag must gain this much. Below it, noise would choose, and the two columns would need a run each."""
@@ -31,11 +31,20 @@ class LlamaBench:
         usage = subprocess.run([program, "--help"], capture_output=True, text=True, check=False).stdout
         return cls(program, options, answer_tokens, "--run-time-repack" in usage)
 
-    def best_flags(self, file: Path, tokens: int) -> tuple[str, str]:
-        """For prefill and for decode. Flags are tried one after the other, each on top of those that have gained."""
-        of_weights = ("-rtr 1", "-muge 1", "-mqkv 1", "-thp 1") if self.is_ik else ("--repack 0",)
-        of_context = ("-ctk q8_0 -ctv q8_0", *(("-ub 2048",) if tokens > TRIAL_TOKENS else ("-fa 0",)))
-        best = ["", ""]
+    @property
+    def name(self) -> str:
+        return f"{'ik_' * self.is_ik}llama.cpp"
+
+    def best_flags(self, file: Path, tokens: int, of_other_kind: Sequence[str] = ()) -> tuple[str, str]:
+        """For prefill and for decode. Flags are tried one after the other, each on top of those that have gained.
+
+        Given the best flags for another kind of file of the same model, only repacking is tried again.
+        """
+        repack = "-rtr 1" if self.is_ik else "--repack 0"
+        of_weights = (repack, "-muge 1", "-mqkv 1", "-thp 1") if self.is_ik and not of_other_kind else (repack,)
+        of_context = () if of_other_kind else ("-ctk q8_0 -ctv q8_0", "-fa 0")
+        usual = "-ub 2048" if tokens > 512 else ""  # always faster with experts, and a tie without
+        best = [" ".join(each.replace(repack, "").split()) for each in of_other_kind] or [usual, usual]
         for flags, most_tokens in ((of_weights, TRIAL_TOKENS), (of_context, CACHE_TRIAL_TOKENS)):
             tried: dict[str, Rates] = {}
             for flag in flags:

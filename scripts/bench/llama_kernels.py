@@ -1,8 +1,8 @@
 """The llama.cpp engine with our CPU kernels and with its own: perplexity, a long context, and a busy machine.
 
-    python -m scripts.bench.llama_kernels [--parts perplexity speed] [--windows 6] [--context 16384] [--rounds 5]
+    python -m scripts.bench.llama_kernels [--parts perplexity speed] [--types IQ2_S] [--windows 16] [--context 16384] [--rounds 5]
 
-Perplexity takes the real Q4_K_M files of `prefill_activations`. Speed takes four layers of a mixture with random weights, without
+Perplexity takes real weights in each type; quantising them takes an hour. Speed takes four layers of a mixture with random weights, without
 an LM head. Both sides stay loaded and alternate. The busy machine has one program that computes without a pause.
 """
 
@@ -21,10 +21,12 @@ import numpy as np
 from tokenizers import Tokenizer
 
 from meshinfer.engine.llama.context import Context, ContextSize
+from meshinfer.engine.llama.cpu.library import loaded_kernels
+from meshinfer.engine.llama.cpu.weights import KernelChoice
 from meshinfer.engine.llama.engine import LlamaEngine
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.loading.cuts import layer_count
-from meshinfer.engine.llama.machine.tuning import kernel_choice, repacks
+from meshinfer.engine.llama.machine.tuning import repacks
 from meshinfer.models.formats.gguf import read_header
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import HYBRID_MOE, whole_depth_gguf
@@ -33,23 +35,40 @@ from scripts.bench.tables import header, row, spread
 
 WINDOW_TOKENS, PROMPT_TOKENS, ANSWER_TOKENS, LAYERS = 512, 128, 32, 4
 TOLERANCE = 0.005
+MODEL = "granite"
+TYPES = (
+    "Q4_K",
+    "Q4_0",
+    "Q8_0",
+    "MXFP4",
+    "IQ4_NL",
+    "IQ4_XS",
+    "IQ3_S",
+    "IQ3_XXS",
+    "IQ2_S",
+    "IQ2_XS",
+    "IQ2_XXS",
+    "IQ1_M",
+    "IQ1_S",
+)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--parts", nargs="+", default=["perplexity", "speed"], choices=["perplexity", "speed"])
-    parser.add_argument("--windows", type=int, default=6, help=f"of {WINDOW_TOKENS} tokens each")
+    parser.add_argument("--types", nargs="+", default=TYPES)
+    parser.add_argument("--windows", type=int, default=16, help=f"of {WINDOW_TOKENS} tokens each")
     parser.add_argument("--context", type=int, default=16384)
     parser.add_argument("--rounds", type=int, default=5)
     given = parser.parse_args()
     LlamaEngine().prepare()
-    if not kernel_choice():
+    if not loaded_kernels():
         sys.exit("The CPU kernels for llama.cpp are not built. Run `meshinfer engine install`.")
     if "speed" in given.parts:
         compare_speed(given.context, given.rounds)
     if "perplexity" in given.parts:
-        header("perplexity of Q4_K_M", "llama.cpp's kernels", "ours", "difference")
-        if max(abs(compare_perplexity(name, given.windows)) for name in MODELS) > TOLERANCE:
+        header(f"perplexity of {MODELS[MODEL].partition('/')[2]}", "llama.cpp's kernels", "ours", "difference")
+        if max(abs(compare_perplexity(each, given.windows)) for each in given.types) > TOLERANCE:
             sys.exit("A difference exceeds the tolerance.")
 
 
@@ -58,14 +77,14 @@ def both_sides(file: Path, end: int, cells: int) -> Generator[list[Context]]:
     """A context with llama.cpp's kernels, and one with ours."""
     size, contexts = ContextSize(cells, 1, WINDOW_TOKENS, WINDOW_TOKENS, "f16"), list[Context]()
     with ExitStack() as stack:
-        for kernels in (None, kernel_choice()):
+        for kernels in (None, KernelChoice(loaded_kernels())):
             layers = load_range(assets.imported(file)[1], 0, end, repacks=repacks, kernels=kernels)
             contexts.append(stack.enter_context(closing(Context(stack.enter_context(closing(layers)), size))))
         yield contexts
 
 
-def compare_perplexity(name: str, count: int) -> float:
-    file, text = quantised(source := downloaded(name), name), " ".join(topics["specialnames"].split())
+def compare_perplexity(type_: str, count: int) -> float:
+    file, text = quantised(source := downloaded(MODEL), MODEL, type_), " ".join(topics["specialnames"].split())
     ids = Tokenizer.from_file(str(source / "tokenizer.json")).encode(text).ids[: count * WINDOW_TOKENS]
 
     def loss(context: Context, window: np.ndarray) -> float:
@@ -76,7 +95,7 @@ def compare_perplexity(name: str, count: int) -> float:
     with both_sides(file, layer_count(read_header(file)), WINDOW_TOKENS) as sides:
         windows = np.array(ids, np.int32).reshape(count, WINDOW_TOKENS)
         own, ours = (np.exp(np.mean([loss(side, window) for window in windows])) for side in sides)
-    row(MODELS[name].partition("/")[2], f"{own:.3f}", f"{ours:.3f}", f"{ours / own - 1:+z.2%}")
+    row(type_, f"{own:.3f}", f"{ours:.3f}", f"{ours / own - 1:+z.2%}")
     return ours / own - 1
 
 

@@ -73,7 +73,7 @@ def main() -> None:
         source = downloaded(name)
         text = " ".join(topics["specialnames"].split())
         tokens = Tokenizer.from_file(str(source / "tokenizer.json")).encode(text).ids[: given.tokens]
-        file = apart(quantised, source, name)
+        file = quantised(source, name)
         model, exact = loaded(source, file), None
         prompts = [tokens[index * PROMPT_TOKENS :][:PROMPT_TOKENS] for index in range(given.prompts)]
         for setting, (bits, is_narrow) in SETTINGS.items():
@@ -99,22 +99,42 @@ def apart(function: Callable[..., Any], *arguments: Any) -> Any:
         return pool.submit(function, *arguments).result()
 
 
-def quantised(source: Path, name: str) -> Path:
-    import llama_cpp
+def quantised(source: Path, name: str, type_: str = "") -> Path:
+    """A GGUF file of the model: Q4_K_M, or with matrices of one type.
 
-    if not (file := assets.ASSETS / f"{name}.Q4_K_M.gguf").exists():
+    Quantising to an IQ1, IQ2 or IQ3 type is slow. So only every third layer gets those types, and the others get Q6_K.
+    """
+    file, halves = (assets.ASSETS / f"{name}.{each}.gguf" for each in (type_ or "Q4_K_M", "BF16"))
+    if file.exists():
+        return file
+    programs, part = assets.llama_cpp("llama-quantize", "llama-imatrix"), file.with_suffix(".part")
+    if not halves.exists():
         converter = assets.llama_cpp_source() / "vendor" / "llama.cpp" / "convert_hf_to_gguf.py"
-        halves, part = file.with_suffix(".bf16"), file.with_suffix(".part")
-        if not halves.exists():
-            run_with_torch(converter, source, "--outtype", "bf16", "--outfile", part)
-            part.rename(halves)
-        options = llama_cpp.llama_model_quantize_default_params()
-        options.ftype = llama_cpp.LLAMA_FTYPE_MOSTLY_Q4_K_M
-        if llama_cpp.llama_model_quantize(bytes(halves), bytes(part), ctypes.pointer(options)):
-            raise SystemExit(f"llama.cpp cannot quantise {halves}")
-        halves.unlink()
-        part.rename(file)
-    return file
+        run_with_torch(converter, source, "--outtype", "bf16", "--outfile", part)
+        part.rename(halves)
+    options, layers = list[str | Path](), r"\d+"
+    if type_.startswith(("IQ1", "IQ2", "IQ3")):
+        if not (importance := halves.with_suffix(".imatrix.gguf")).exists():
+            text = assets.ROOT / "docs" / "internals" / "architecture.md"
+            assets.run(
+                programs / "llama-imatrix",
+                "-m",
+                quantised(source, name, "Q8_0"),
+                "-f",
+                text,
+                "--chunks",
+                "8",
+                "-o",
+                importance,
+            )
+        options, layers = ["--imatrix", importance], "|".join(map(str, range(1, 100, 3)))
+    if type_:
+        options += (
+            "--tensor-type",
+            rf"blk\.({layers})\.(attn_(q|k|v|output)|ffn_(gate|up|down)(_exps)?)\.weight={type_}",
+        )
+    assets.run(programs / "llama-quantize", *options, halves, part, "Q6_K" if type_ else "Q4_K_M")
+    return part.rename(file)
 
 
 def loaded(source: Path, file: Path) -> nn.Module:

@@ -35,8 +35,8 @@ from scripts.bench.tables import header, row, spread
 
 TOKENS, LAYERS, EXPERTS = 1024, 4, 256
 GROUPS = {
-    "the products' inner loops": r"::products<",
-    "unpacking weights, rounding inputs, storing results": r"InputsOfKQuants",
+    "the products' inner loops": r"multiply_sections<",
+    "unpacking weights, rounding inputs, storing results": r"QuantisedInputs|round_input|unpack_sections",
     "routers": r"FewInputs|argsort|argpartition",
     "the delta rule and its convolution": r"advance_states|StateRows|convolve|join_by_position",
     "attention": r"QueryPanel|attend|Context::",

@@ -1,8 +1,13 @@
 # ruff: noqa: PLC0415 - mlx-lm is imported in its own processes
-"""One response over several processes: our stages, llama.cpp with two RPC servers, and mlx-lm's pipeline parallelism.
+"""One conversation on two laptops over Wi-Fi, against the RPC of llama.cpp and ik_llama.cpp; and one over local processes.
 
-    python -m scripts.bench.rivals [--rounds 3]
+    python -m scripts.bench.rivals wifi [--ik DIRECTORY] [--rounds 3]        (needs root, for network namespaces)
+    python -m scripts.bench.rivals local [--rounds 3]
 
+`wifi`: each laptop has one core and half of the layers. All sides take the same Q4_K_M file, and sample over HTTP. A rival's
+best flags are chosen on eight layers, for prefill and for decode.
+
+`local`: our stages, llama.cpp with two RPC servers, and mlx-lm's pipeline parallelism.
 All have the same 4-bit weights of SmolLM2-135M and a prompt of the same length, decode greedily, and run on this machine with one
 thread in each process. They alternate; the table shows medians and the range. An idle machine is assumed.
 
@@ -41,6 +46,8 @@ Times = list[float]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("job", nargs="?", choices=("wifi", "local"), default="local")
+    parser.add_argument("--ik", metavar="DIRECTORY", type=Path, help="with ik_llama.cpp's llama-server and rpc-server")
     parser.add_argument("--llama", metavar="DIRECTORY", type=Path, help="with another build, made with GGML_RPC=ON")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--directory", type=Path, default=DIRECTORY)
@@ -49,6 +56,11 @@ def main() -> None:
     if options.child:
         model, prompt, result = options.child
         run_rank(Path(model), json.loads(prompt), Path(result))
+        return
+    if options.job == "wifi":
+        from scripts.bench.rivals_wifi import compare_on_wifi
+
+        compare_on_wifi(options.ik, options.rounds)
         return
     os.environ["MESHINFER_THREADS"] = "1"
     llama = options.llama or assets.llama_cpp("llama-bench", "ggml-rpc-server")
