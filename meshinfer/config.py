@@ -442,9 +442,8 @@ class Settings:
     prefill_activations: Literal["auto", "int16", "int8"] = "auto"
     """Precision of activations in MLX's CPU kernels. The llama.cpp engine ignores this.
 
-    `int8` is faster, at a slightly higher loss. `auto`: `int8` for GGUF's K-quants, as in llama.cpp, and otherwise
-    `int16`. Decode uses 8 bits only for K-quants. With `auto`, decode uses them only if all layers are K-quants without a
-    sliding window.
+    `int8` is faster with quantised weights, at a slightly higher loss, and is what llama.cpp uses. `auto` is `int8`, but
+    decodes in 16 bits if a model has a sliding window or large unquantised matrices.
     """
     llama_kernels: bool = _setting(True, variable="MESHINFER_LLAMA_KERNELS")
     """Let llama.cpp use meshinfer's CPU kernels where they are faster. Off also prevents the download of their compiler."""

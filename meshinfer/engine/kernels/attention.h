@@ -19,6 +19,7 @@
 
 #include "kv_rows.h"
 #include "linear.h"
+#include "threads.h"
 
 namespace kernels {
 

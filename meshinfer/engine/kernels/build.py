@@ -35,17 +35,15 @@ X86_LEVELS = {
 }
 """The CPU flags that each x86-64 psABI level requires. VNNI adds integer dot product instructions."""
 ARM_LEVELS = {
-    "armv8.2-a-i8mm": _DOT_PRODUCTS | {"i8mm"},
     "armv8.2-a-dotprod": _DOT_PRODUCTS,
     "armv8-a": frozenset[str](),  # every 64-bit Arm processor has NEON
 }
-"""The CPU flags that each Arm level requires. A dotprod instruction sums 16 byte products, and i8mm sums 32."""
+"""The CPU flags that each Arm level requires. A dotprod instruction sums 16 byte products."""
 LEVELS = {"x86_64": X86_LEVELS, "aarch64": ARM_LEVELS}
 """The levels of each processor family, fastest first, with the flags in /proc/cpuinfo that each requires."""
 EXTENSION_OPTIONS = {
     "x86-64-v4-vnni": ("-march=x86-64-v4", "-mavx512vnni"),
     "x86-64-v3-vnni": ("-march=x86-64-v3", "-mavxvnni"),
-    "armv8.2-a-i8mm": ("-march=armv8.2-a+dotprod+i8mm",),
     "armv8.2-a-dotprod": ("-march=armv8.2-a+dotprod",),
 }
 

@@ -6,7 +6,7 @@
 #pragma once
 #include <vector>
 
-#include "blocks.h"
+#include "vectors.h"
 
 namespace kernels {
 
@@ -37,22 +37,7 @@ struct Q8Row {
     // Convert the bfloat16 scale to float32: broadcast the 32-bit word whose upper half is the scale, and clear the
     // lower half.
     const Floats factor = (Floats)((Words{} + load<uint32_t>(scale(row, d) - 2)) & 0xffff0000u);
-    return __builtin_convertvector(integers(row + d), Floats) * factor;
-  }
-
-  // Sign-extends W bytes. Uses intrinsics, because GCC 12 would convert lane by lane.
-  static Ints integers(const char* at) {
-#if defined(__AVX512F__)
-    return (Ints)__builtin_ia32_pmovsxbd512_mask(load<VectorOf<char, 16>::type>(at), Ints{}, -1);
-#elif defined(__AVX2__)
-    return (Ints)__builtin_ia32_pmovsxbd256((VectorOf<char, 16>::type)VectorOf<int64_t, 2>::type{load<int64_t>(at), 0});
-#elif defined(__SSE4_1__)
-    return (Ints)__builtin_ia32_pmovsxbd128((VectorOf<char, 16>::type)Ints{load<int32_t>(at), 0, 0, 0});
-#elif defined(__aarch64__)
-    return (Ints)vmovl_s16(vget_low_s16(vmovl_s8(vreinterpret_s8_u32(vdup_n_u32(load<uint32_t>(at))))));
-#else
-    return __builtin_convertvector(load<VectorOf<int8_t, W>::type>(at), Ints);
-#endif
+    return __builtin_convertvector(widen_bytes(row + d), Floats) * factor;
   }
 };
 
@@ -63,7 +48,7 @@ struct Q8BlockRow {
   static const char* block(const char* row, unsigned d) { return row + d / KV_GROUP * (KV_GROUP + 2); }
   float one(const char* row, int d) const { return (int8_t)block(row, d)[2 + d % KV_GROUP] * half(block(row, d)); }
   Floats lanes(const char* row, unsigned d) const {
-    return __builtin_convertvector(Q8Row::integers(block(row, d) + 2 + d % KV_GROUP), Floats) * half(block(row, d));
+    return __builtin_convertvector(widen_bytes(block(row, d) + 2 + d % KV_GROUP), Floats) * half(block(row, d));
   }
 };
 

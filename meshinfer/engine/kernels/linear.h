@@ -1,26 +1,21 @@
-// Products of inputs with a weight matrix: out[m][r] = sum over k of x[m][k] * w[r][k].
+// Products of inputs with weights that are floats: out[m][r] = sum over k of x[m][k] * w[r][k].
 //
-//   few inputs (decode)      `FewInputs`: each weight is read once from memory, unpacked in registers and multiplied
+//   few inputs (decode)      `FewInputs`: each weight is read once from memory, converted in registers and multiplied
 //                            with all inputs. This is memory-bound.
-//   many inputs (prefill)    `ManyInputs`: N rows of weights are unpacked into a panel that fits the cache, then
-//                            multiplied with tiles of inputs, as float32 or as integers (`IntegerPanels`). This is
-//                            compute-bound.
-//   K-quants                 `ManyInputs` takes any number of inputs (`InputsOfKQuants`).
+//   many inputs (prefill)    `ManyInputs`: N rows of weights are converted into a panel that fits the cache, then
+//                            multiplied with tiles of inputs. This is compute-bound.
 //
 // The order of summation depends on the shapes alone, never on how rows are distributed over threads.
 #pragma once
+#include <atomic>
 #include <vector>
 
-#include "block_inputs.h"
-#include "integer_panels.h"
-#include "k_products.h"
-#include "packed.h"
 #include "small_floats.h"
 #include "weights.h"
 
 namespace kernels {
 
-// Whether products with K-quants round their inputs to 8 bits in decode steps as well as in prefill. That rounding
+// Whether quantised products round their inputs to 8 bits in decode steps as well as in prefill. That rounding
 // amplifies last-bit differences. So if this is set, the other kernels also keep a token's results bit-identical for
 // any step length (`precision.py`).
 inline std::atomic<bool> narrow_decode{false};
@@ -29,62 +24,26 @@ inline std::atomic<bool> narrow_decode{false};
 
 class FewInputs {
  public:
-  static constexpr int MOST = 16;  // maximum input rows with quantised weights
-  static constexpr int MOST_PLAIN = 24;  // maximum input rows with float weights, which need no unpacking
+  static constexpr int MOST = 16;        // maximum input rows with MXFP8 and NVFP4
+  static constexpr int MOST_PLAIN = 24;  // maximum input rows with other floats, which need no unpacking
 
-  // Whether this kernel should handle `count` inputs. With more inputs, unpacking the weights into panels is faster.
-  static bool suits(const Weights& w, int count) {
-    if (is_k_quant(w.blocks)) return false;
-    if (!w.bits && w.blocks == Blocks::none) return count <= MOST_PLAIN;
-    if (!IntegerPanels<16>::are_faster(w)) return count <= MOST;
-    return count <= (W == 16 ? 8 : w.bits == 4 ? 6 : 4);
-  }
+  // Whether this kernel should handle `count` inputs. With more inputs, converting the weights into panels is faster.
+  static bool suits(const Weights& w, int count) { return count <= (w.bits ? MOST : MOST_PLAIN); }
 
   // Prepares the `count` input rows `x` for products with weights in the format of `w`.
   void prepare(const Weights& w, const float* const* x, int count) {
     rows_ = x, count_ = count;
-    if (w.blocks != Blocks::none) return of_blocks_.prepare(x, count, w.columns);
-    if (w.has_small_floats()) return;
-    if (w.bits == 4 || w.bits == 8) of_packed_.prepare(w, x, count);
-    else if (w.bits) sum_groups(w);
-    else align(w.columns);
+    if (!w.bits) align(w.columns);
   }
 
   // Computes out[m * stride + r] for the weight rows [from, to), which are one thread's share.
   void multiply(const Weights& w, int from, int to, float* out, int64_t stride) const {
-    if (w.blocks != Blocks::none) return of_blocks_.multiply(w.blocks, w.values, w.pitch, from, to, out, stride);
     if (!w.bits) return plain(w.from(from), to - from, out + from, stride);
-    if (w.has_small_floats())
-      return (w.bits == 8 ? SmallFloats<8>::multiply : SmallFloats<4>::multiply)(w.from(from), to - from, rows_, count_, out + from, stride);
-    if (w.bits != 4 && w.bits != 8) return unusual(w, from, to, out, stride);
-    // Kernels load whole registers, and so read past the end of a row. The matrix's last rows are therefore multiplied
-    // from a padded copy.
-    const int behind = std::max({1, (W + w.groups() - 1) / w.groups(), (int)((4 * W + w.pitch - 1) / w.pitch)});
-    const int safe = std::max(from, from + (std::min(to, w.rows - behind) - from) / R * R);
-    of_packed_.multiply(w.from(from), safe - from, out + from, stride);
-    for (int row = safe; row < to; row += R) {
-      const int rows = std::min(R, to - row);
-      const PaddedRows copy(w.from(row), rows);
-      float result[MOST * R];
-      of_packed_.multiply(copy.weights, R, result, R);
-      for (int m = 0; m < count_; ++m) std::copy_n(result + m * R, rows, out + m * stride + row);
-    }
+    (w.bits == 8 ? SmallFloats<8>::multiply : SmallFloats<4>::multiply)(w.from(from), to - from, rows_, count_, out + from, stride);
   }
 
  private:
   static constexpr int R = 4;  // number of weight rows that are multiplied in one pass over the inputs
-
-  struct PaddedRows {
-    std::vector<char> values, scales, biases;
-    Weights weights;
-    PaddedRows(const Weights& w, int rows)
-        : values(R * w.pitch + 4 * W), scales((R * w.groups() + W) * bytes(w.format)), biases(scales.size()), weights(w) {
-      const size_t size = (size_t)rows * w.groups() * bytes(w.format);
-      std::memcpy(values.data(), w.values, rows * w.pitch);
-      std::memcpy(scales.data(), w.scales, size), std::memcpy(biases.data(), w.biases, size);
-      weights.values = values.data(), weights.scales = scales.data(), weights.biases = biases.data();
-    }
-  };
 
   // Copies the input rows into a buffer where each starts on a cache line. The stride is padded so that the rows fall
   // into different cache sets.
@@ -93,42 +52,6 @@ class FewInputs {
     copies_.resize((size_t)count_ * aligned_pitch_ + 16);
     aligned_ = (float*)(((uintptr_t)copies_.data() + 63) & ~(uintptr_t)63);
     for (int m = 0; m < count_; ++m) std::copy_n(rows_[m], columns, aligned_ + m * aligned_pitch_);
-  }
-
-  // Sums the inputs of each quantisation group. The product later multiplies that sum by the group's bias.
-  void sum_groups(const Weights& w) {
-    const int groups = w.groups();
-    sums_pitch_ = (groups + W - 1) / W * W;
-    sums_.assign((size_t)count_ * sums_pitch_, 0.0f);
-    for (int m = 0; m < count_; ++m)
-      for (int g = 0; g < groups; ++g) {
-        const float* x = rows_[m] + (int64_t)g * w.group;
-        Floats total{};
-        for (int i = 0; i < w.group; i += W) total += load(x + i);
-        sums_[(size_t)m * sums_pitch_ + g] = sum(total);
-      }
-  }
-
-  // Multiplies with weights of other than 4 or 8 bits, by first unpacking each row into memory.
-  void unusual(const Weights& w, int from, int to, float* out, int64_t stride) const {
-    const char* const end = w.values + (int64_t)w.rows * w.pitch;
-    std::vector<float> line(w.columns), scales(sums_pitch_), biases(sums_pitch_);
-    for (int row = from; row < to; ++row) {
-      const Weights one = w.from(row);
-      unpack_integers(one.values, end, w.bits, 0, w.columns, line.data());
-      widen(w.format, one.scales, scales.data(), w.groups()), widen(w.format, one.biases, biases.data(), w.groups());
-      for (int m = 0; m < count_; ++m) {
-        Floats total{};
-        for (int g = 0; g < sums_pitch_; g += W) total += load(&biases[g]) * load(&sums_[(size_t)m * sums_pitch_ + g]);
-        const float *q = line.data(), *x = rows_[m];
-        for (int g = 0; g < w.groups(); ++g) {
-          Floats part{};
-          for (int i = 0; i < w.group; i += W, q += W, x += W) part += load(q) * load(x);
-          total += part * scales[g];
-        }
-        out[m * stride + row] = sum(total);
-      }
-    }
   }
 
   void plain(const Weights& w, int rows, float* out, int64_t stride) const {
@@ -198,12 +121,10 @@ class FewInputs {
   }
 
   const float* const* rows_ = nullptr;
-  int count_ = 0, sums_pitch_ = 0;
-  std::vector<float> sums_, copies_;
+  int count_ = 0;
+  std::vector<float> copies_;
   float* aligned_ = nullptr;
   int64_t aligned_pitch_ = 0;
-  InputsOfBlocks of_blocks_;
-  InputsOfPacked of_packed_;
 };
 
 // ---- many inputs -------------------------------------------------------------------------------------------------
@@ -281,35 +202,6 @@ inline void pack_units(const float* const* x, int rows, int from, int to, std::v
     }
 }
 
-// Dequantises GGUF blocks into a float32 panel (see `unpack_panel`). `from` must be the first column of a block.
-inline void unpack_panel_of_blocks(const Weights& w, int row, int from, int to, float* panel) {
-  const int n = std::min(N, w.rows - row), depth = to - from;
-  uint32_t turned[DEPTH / 4][N] = {};
-  float scales[DEPTH / 32][N] = {}, biases[DEPTH / 32][N] = {};
-  with_type(w.blocks, [&]<class Type>(Type*) {
-    for (int r = 0; r < n; ++r) {
-      const char* at = w.values + (row + r) * w.pitch + (int64_t)from / Type::WEIGHTS * Type::BYTES;
-      for (int k = 0; k < depth; k += Type::WEIGHTS, at += Type::BYTES) {
-        const Type block(at);
-        for (int g = 0; g < Type::WEIGHTS / 32; ++g)
-          for (int part = 0; part < PARTS; ++part) {
-            const int first = k / 4 + g * 8 + part * L;
-            const LaneWords integers = block.integers(g, part);
-            for (int i = 0; i < L; ++i) turned[first + i][r] = integers[i];
-            scales[first / 8][r] = block.scales[g], biases[first / 8][r] = bias_of(block, g);
-          }
-      }
-    }
-  });
-  for (int i = 0; i < depth / 4; ++i)
-    for (int half = 0; half < N; half += W) {
-      const Floats scale = load(scales[i / 8] + half), bias = load(biases[i / 8] + half);
-      Words q = load<Words>(turned[i] + half);
-      for (int j = 0; j < 4; ++j, q >>= 8)
-        store(panel + (size_t)(4 * i + j) * N + half, __builtin_convertvector((Ints)(q & 255), Floats) * scale + bias);
-    }
-}
-
 // Converts the columns [from, from + count) of one row to float32. Does not support GGUF blocks. With packed weights,
 // `from` and `count` must be multiples of 16.
 inline void unpack_row(const Weights& w, int row, int from, int count, float* to) {
@@ -319,71 +211,31 @@ inline void unpack_row(const Weights& w, int row, int from, int count, float* to
   unpack_integers(one.values, one.values + one.rows * w.pitch, w.bits, from, count, to);
   for (int k = 0, end; k < count; k = end) {
     const int group = (from + k) / w.group, at = group * bytes(w.format);
-    const float scale = number(w.format, one.scales + at), bias = w.is_fp4() ? FP4_BIAS * scale : number(w.format, one.biases + at);
+    const float scale = number(w.format, one.scales + at), bias = w.is_fp4() ? -FP4_ZERO * scale : number(w.format, one.biases + at);
     end = std::min(count, (group + 1) * w.group - from);
     if (w.is_fp4()) for (int i = k; i < end; ++i) to[i] = MXFP4_VALUES[(int)to[i]];
     for (int i = k; i < end; ++i) to[i] = to[i] * scale + bias;
   }
 }
 
-// Dequantises and transposes N weight rows: panel[k - from][r] = w[row + r][k] for k in [from, to). Rows beyond the
-// matrix are 0.
+// Converts and transposes N weight rows: panel[k - from][r] = w[row + r][k] for k in [from, to). Rows beyond the matrix
+// are 0.
 inline void unpack_panel(const Weights& w, int row, int from, int to, float* panel) {
-  if (w.blocks != Blocks::none) return unpack_panel_of_blocks(w, row, from, to, panel);
+  constexpr int L = W == 4 ? 4 : 8;
   const int n = std::min(N, w.rows - row), depth = to - from;
   if (n < N) std::fill(panel, panel + (size_t)depth * N, 0.0f);
-  const bool has_integers = w.bits && !w.has_small_floats();
-  if (!has_integers || (w.bits != 4 && w.bits != 8)) {
-    const char* const end = w.values + (int64_t)w.rows * w.pitch;
-    alignas(64) float lines[L][DEPTH] = {};
-    for (int first = 0; first < n; first += L) {
-      for (int r = 0; r < L && first + r < n; ++r) {
-        if (has_integers) unpack_integers(w.values + (row + first + r) * w.pitch, end, w.bits, from, depth, lines[r]);
-        else unpack_row(w, row + first + r, from, depth, lines[r]);
-      }
-      int k = 0;
-      for (; k + L <= depth; k += L) {
-        LaneWords words[L];
-        for (int r = 0; r < L; ++r) words[r] = load<LaneWords>(lines[r] + k);
-        transpose(words);
-        for (int i = 0; i < L; ++i) std::memcpy(panel + (size_t)(k + i) * N + first, &words[i], sizeof words[i]);
-      }
-      for (; k < depth; ++k)
-        for (int r = 0; r < L; ++r) panel[(size_t)k * N + first + r] = lines[r][k];
+  alignas(64) float lines[L][DEPTH] = {};
+  for (int first = 0; first < n; first += L) {
+    for (int r = 0; r < L && first + r < n; ++r) unpack_row(w, row + first + r, from, depth, lines[r]);
+    int k = 0;
+    for (; k + L <= depth; k += L) {
+      VectorOf<uint32_t, L>::type words[L];
+      for (int r = 0; r < L; ++r) std::memcpy(&words[r], lines[r] + k, sizeof words[r]);
+      transpose(words);
+      for (int i = 0; i < L; ++i) std::memcpy(panel + (size_t)(k + i) * N + first, &words[i], sizeof words[i]);
     }
-  }
-  if (!has_integers) return;
-  const int per = 32 / w.bits, words = depth / per;  // used only for 4-bit and 8-bit weights
-  uint32_t turned[DEPTH / 4][N] = {};
-  if (w.bits == 4 || w.bits == 8)
-    for (int r = 0; r < n; ++r) {
-      const char* at = w.values + (row + r) * w.pitch + (int64_t)from / per * 4;
-      for (int i = 0; i < words; ++i) std::memcpy(&turned[i][r], at + 4 * i, 4);
-    }
-  const uint32_t mask = (1u << w.bits) - 1;
-  for (int k = 0, step; k < depth; k += step) {
-    const int group = (from + k) / w.group;
-    step = std::min(depth, (group + 1) * w.group - from) - k;
-    float scale[N] = {}, bias[N] = {};
-    for (int r = 0; r < n; ++r) {
-      const int64_t at = ((int64_t)(row + r) * w.groups() + group) * bytes(w.format);
-      scale[r] = number(w.format, w.scales + at), bias[r] = number(w.format, w.biases + at) * (w.is_fp4() ? FP4_BIAS : 1);
-    }
-    for (int half = 0; half < N; half += W) {
-      const Floats s = load(scale + half), b = load(bias + half);
-      float* at = panel + (size_t)k * N + half;
-      if (w.bits != 4 && w.bits != 8) {
-        for (int i = 0; i < step; ++i, at += N) store(at, load(at) * s + b);
-        continue;
-      }
-      for (int i = k / per; i < (k + step) / per; ++i) {
-        Words q = load<Words>(turned[i] + half);
-        for (int j = 0; j < per; ++j, q >>= w.bits, at += N) {
-          const Words integers = w.is_fp4() ? looked_up(MXFP4_VALUES, q & mask) & 255 : q & mask;
-          store(at, __builtin_convertvector((Ints)integers, Floats) * s + b);
-        }
-      }
-    }
+    for (; k < depth; ++k)
+      for (int r = 0; r < L; ++r) panel[(size_t)k * N + first + r] = lines[r][k];
   }
 }
 
@@ -393,58 +245,31 @@ class ManyInputs {
   // columns of a wide model's MLP would take 28 MiB or more.
   static constexpr int AT_ONCE = 16 * DEPTH;
 
-  static bool faster_in_8_bits(const Weights& w) { return is_k_quant(w.blocks) || IntegerPanels<8>::are_faster(w); }
-
-  // Packs the input columns in chunks. After each chunk it calls `multiply_all`, which must multiply that chunk by all
-  // weight panels.
-  template <class Function>
-  void each_part(const Weights& w, const float* const* x, int count, bool is_narrow, const Function& multiply_all) {
-    const int at_once = is_k_quant(w.blocks) ? w.columns : AT_ONCE;
-    for (int from = 0; from < w.columns; from += at_once) {
-      prepare(w, x, count, from, std::min(w.columns, from + at_once), is_narrow);
-      multiply_all();
-    }
+  // Packs the columns [from, to) of `count` input rows. `from` is a multiple of DEPTH.
+  void prepare(const float* const* x, int count, int from, int to) {
+    count_ = count, from_ = from, to_ = to;
+    pack_units(x, count, from, to, units_);
   }
 
-  // Packs the columns [from, to) of `count` input rows. `from` is a multiple of DEPTH, and K-quants take all columns at
-  // once. With `is_narrow`, the inputs are rounded to 8 bits, and every matrix that they multiply must be
-  // `faster_in_8_bits`.
-  void prepare(const Weights& w, const float* const* x, int count, int from, int to, bool is_narrow) {
-    count_ = count, from_ = from, to_ = to, is_narrow_ = is_narrow;
-    if (is_k_quant(w.blocks)) of_k_quants_.prepare(x, count, w.columns, is_narrow);
-    else if (is_narrow) bytes_.prepare(w, x, count, from, to);
-    else if (IntegerPanels<16>::are_faster(w)) integers_.prepare(w, x, count, from, to);
-    else pack_units(x, count, from, to, units_);
-  }
-
-  // Computes out[m * stride + r] for the N weight rows of one panel. `out` must already hold the sums of the columns
+  // Computes out[m * stride + r] for up to N weight rows from `row` on. `out` must already hold the sums of the columns
   // before `from_`.
-  void multiply(const Weights& w, int panel, float* out, int64_t stride) const {
-    const int row = panel * N, rows = std::min(N, w.rows - row);
-    static_assert(IntegerPanels<16>::ROWS == N && PANEL_ROWS == N);
-    if (is_k_quant(w.blocks)) return of_k_quants_.multiply(w, row, out, stride);
-    if (is_narrow_) return bytes_.multiply(w, row, out, stride);
-    if (IntegerPanels<16>::are_faster(w)) return integers_.multiply(w, row, out, stride);
+  void multiply(const Weights& w, int row, float* out, int64_t stride) const {
     alignas(64) static thread_local float unpacked[DEPTH * N];
     for (int from = from_; from < to_; from += DEPTH) {
       const int depth = std::min(to_ - from, DEPTH);
       unpack_panel(w, row, from, from + depth, unpacked);
       multiply_tiles(units_.data() + (int64_t)(from - from_) * UNIT, (int64_t)(to_ - from_) * UNIT, unpacked, N, depth, out, stride,
-                     count_, rows, from > 0);
+                     count_, std::min(N, w.rows - row), from > 0);
     }
   }
 
  private:
   int count_ = 0, from_ = 0, to_ = 0;
-  bool is_narrow_ = false;
   std::vector<float> units_;
-  IntegerPanels<16> integers_;
-  IntegerPanels<8> bytes_;
-  InputsOfKQuants of_k_quants_;
 };
 
-// Multiplies `x` by all rows of `w`, on all threads. Defined in `products.cpp`, because each file that instantiates
-// these kernels takes half a minute to compile.
+// Multiplies `x` by all rows of `w`, on all threads. Defined in `products.cpp`, so that only one file compiles
+// these kernels.
 void multiply_rows(const Weights& w, const std::vector<const float*>& x, float* out);
 
 // ---- weights that are not transposed -----------------------------------------------------------------------------

@@ -6,6 +6,9 @@
 #include <array>
 
 #include "weights.h"
+#if defined(__AVX512F__)
+#include <immintrin.h>
+#endif
 
 namespace kernels {
 

@@ -36,12 +36,6 @@ using Ints = VectorOf<int32_t, W>::type;
 using Words = VectorOf<uint32_t, W>::type;
 using Halves = VectorOf<uint16_t, W>::type;
 
-// Lane count for GGUF blocks. It is at most 8, so that a register holds no more than one group of 32 bytes.
-constexpr int L = W == 4 ? 4 : 8;
-using Lanes = VectorOf<float, L>::type;
-using LaneWords = VectorOf<uint32_t, L>::type;
-using LaneInts = VectorOf<int32_t, L>::type;
-
 template <class V = Floats>
 inline V load(const void* from) {
   V v;
@@ -177,14 +171,6 @@ constexpr int bytes(Format f) { return f == Format::f32 ? 4 : f == Format::bf16 
 template <Format F>
 inline Floats widen(const char* from) {
   if constexpr (F == Format::f32) return load(from);
-  if constexpr (F == Format::fp4_scale) {
-#if defined(__AVX2__) && !defined(__AVX512F__)  // use an intrinsic: GCC 12 would convert byte by byte
-    const auto exponents = (Words)__builtin_ia32_pmovzxbd256((VectorOf<char, 16>::type)VectorOf<int64_t, 2>::type{load<int64_t>(from)});
-#else
-    const auto exponents = __builtin_convertvector(load<VectorOf<uint8_t, W>::type>(from), Words);
-#endif
-    return (Floats)(exponents << 23) * 0.5f;
-  }
 #if defined(__aarch64__)  // use intrinsics: GCC 12 would convert lane by lane
   const uint16x4_t halves = vreinterpret_u16_u8(vld1_u8((const uint8_t*)from));
   if constexpr (F == Format::bf16) return (Floats)vshll_n_u16(halves, 16);
@@ -209,6 +195,21 @@ inline Floats widen(const char* from) {
   const Words magnitude = (u & 0x7fff) << 13;
   const Words scaled = (Words)((Floats)magnitude * 0x1p112f);
   return (Floats)((magnitude >= (31u << 23) ? magnitude | 0x7f800000u : scaled) | (u & 0x8000) << 16);
+#endif
+}
+
+// Sign-extends W bytes. Uses intrinsics, because GCC 12 would convert lane by lane.
+inline Ints widen_bytes(const char* at) {
+#if defined(__AVX512F__)
+  return (Ints)__builtin_ia32_pmovsxbd512_mask(load<VectorOf<char, 16>::type>(at), Ints{}, -1);
+#elif defined(__AVX2__)
+  return (Ints)__builtin_ia32_pmovsxbd256((VectorOf<char, 16>::type)VectorOf<int64_t, 2>::type{load<int64_t>(at), 0});
+#elif defined(__SSE4_1__)
+  return (Ints)__builtin_ia32_pmovsxbd128((VectorOf<char, 16>::type)Ints{load<int32_t>(at), 0, 0, 0});
+#elif defined(__aarch64__)
+  return (Ints)vmovl_s16(vget_low_s16(vmovl_s8(vreinterpret_s8_u32(vdup_n_u32(load<uint32_t>(at))))));
+#else
+  return __builtin_convertvector(load<VectorOf<int8_t, W>::type>(at), Ints);
 #endif
 }
 
@@ -238,6 +239,16 @@ inline float number(Format f, const char* at) {
   std::memcpy((char*)&bits + (f == Format::bf16 ? 2 : 0), at, f == Format::bf16 ? 2 : 4);  // little-endian
   std::memcpy(&wide, &bits, 4);
   return wide;
+}
+
+inline float half(const char* at) {
+#if defined(__F16C__)
+  return __builtin_ia32_vcvtph2ps(VectorOf<short, 8>::type{load<short>(at)})[0];
+#elif defined(__aarch64__)
+  return load<__fp16>(at);
+#else
+  return number(Format::f16, at);
+#endif
 }
 
 }  // namespace kernels

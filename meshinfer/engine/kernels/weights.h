@@ -1,12 +1,18 @@
-// A matrix of weights as MLX stores them.
+// A matrix of weights, as MLX or a GGUF file stores it.
 #pragma once
-#include "blocks.h"
 #include "vectors.h"
 
 namespace kernels {
 
-// The bias of an MXFP4 group, as a multiple of its scale.
-constexpr float FP4_BIAS = -MXFP4::ZERO;
+// GGUF's quantised types, with ggml's numbers.
+enum class Blocks : uint8_t {
+  none, q4_0 = 2, q4_1, q5_0 = 6, q5_1, q8_0, q2_k = 10, q3_k, q4_k, q5_k, q6_k,
+  iq2_xxs = 16, iq2_xs, iq3_xxs, iq1_s, iq4_nl, iq3_s, iq2_s, iq4_xs, iq1_m = 29, mxfp4 = 39,
+};
+
+// Twice the value of each MXFP4 code, plus FP4_ZERO.
+constexpr int FP4_ZERO = 12;
+constexpr uint8_t MXFP4_VALUES[16] = {12, 13, 14, 15, 16, 18, 20, 24, 12, 11, 10, 9, 8, 6, 4, 0};
 
 // A view of a weight matrix with `rows` outputs and `columns` inputs, in MLX's layout.
 struct Weights {
@@ -20,7 +26,7 @@ struct Weights {
   int64_t pitch = bits ? (int64_t)columns * bits / 8 : (int64_t)columns * bytes(format);
   // If set, `values` holds GGUF blocks, and `bits`, `group`, `format`, `scales` and `biases` are unused.
   Blocks blocks = Blocks::none;
-  bool is_interleaved = false;   // whether K-quant rows are interleaved into panels (`k_blocks.h`)
+  bool is_interleaved = false;   // whether GGUF blocks are interleaved into panels (`panels.h`)
 
   // Whether the format is MLX's MXFP4, whose integers are indices into MXFP4_VALUES. That format has no biases, so
   // `biases` also points to the scales.

@@ -64,6 +64,16 @@ def kind_of(number: int) -> str:
     return f"{name}_gguf" if name in ("mxfp4", "nvfp4") else name
 
 
+def grid_of(number: int) -> bytes:
+    """The table that the blocks of an IQ1, IQ2 or IQ3 type index, as signed bytes. Empty for other types."""
+    if not (name := GGML_TYPES[number][0]).startswith(("IQ1", "IQ2", "IQ3")):
+        return b""
+    import gguf  # noqa: PLC0415 - the import takes 0.1 s
+
+    (quantisation := getattr(gguf.quants, name)).init_grid()
+    return quantisation.grid.astype("int8").tobytes()
+
+
 BLOCK_SIZES = {kind_of(number): (weights, size) for number, (_, weights, size) in TENSOR_TYPES.items() if weights > 1}
 """The (weight count, size in bytes) of one block, for each quantised type that MLX reads."""
 

@@ -70,7 +70,7 @@ def possible_thread_counts() -> list[int]:
 
 
 def prefill_bits() -> int:
-    """The bit width to which the CPU kernels quantise prefill activations. 0 means 8 for K-quants and 16 otherwise."""
+    """The bit width to which the CPU kernels quantise prefill activations. 0 means 8, but 16 in some decode steps."""
     return {"int8": 8, "auto": 0}.get(os.environ.get(PREFILL_VARIABLE, ""), 16)
 
 

@@ -86,7 +86,7 @@ def test_an_architecture_keeps_its_logits_and_splits_exactly(name: str, tmp_path
         assert np.array_equal(logits(quantised, KERNELS, *sorted({points[0], points[-1]})), logits(quantised, KERNELS))
 
 
-@pytest.fixture(scope="module", params=[("llama", "Q6_K", True), ("qwen35moe", "Q4_K", False)], ids=str)
+@pytest.fixture(scope="module", params=[("llama", "Q6_K", True), ("qwen35moe", "Q4_K", False), ("qwen3moe", "IQ3_S", False)], ids=str)
 def k_quants(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     name, kind, tied = request.param
     return write_gguf_model(name, tmp_path_factory.mktemp(name), layers=4, keys=WIDE, weight_type=kind, tied=tied)
@@ -137,7 +137,7 @@ def test_experts_on_disk_keep_the_layout_of_their_file(k_quants: Path) -> None:
     assert np.median(errors(*found)) < 0.1
 
 
-@pytest.mark.parametrize("kind", ["q2_k", "q3_k", "q4_k", "q5_k", "q6_k"])
+@pytest.mark.parametrize("kind", ["q2_k", "q4_k", "q6_k", "q5_1", "mxfp4_gguf", "iq4_xs", "iq3_s", "iq1_m"])
 def test_a_weight_that_ggml_reads_gets_its_layout_back(kind: str) -> None:
     with closing(TrialGraph()) as graph:
         looked_up, viewed = (graph.weight(TYPES[kind], 512, 75) for _ in range(2))

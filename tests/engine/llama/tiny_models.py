@@ -52,8 +52,8 @@ def tiny_model(
     """Write the model of `RECIPES[name]` to a GGUF file in `directory`, and return its path.
 
     `name` is an architecture, or `architecture+variant`. `keys` replace metadata, without the architecture's prefix; None
-    removes a key. `weight_type` is that of the matrices: F32, F16, BF16, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, MXFP4 or
-    a K-quant. Rows that are too short for a K-quant get Q8_0.
+    removes a key. `weight_type` is that of the matrices: F32, F16, BF16, Q8_0, Q4_0, Q4_1, Q5_0, Q5_1, MXFP4,
+    IQ3_S or a K-quant. Rows that are too short for a K-quant get Q8_0.
     With `tied`, the file has no LM head. `markers` are further special tokens.
     """
     architecture, recipe = name.partition("+")[0], RECIPES[name]
@@ -196,7 +196,7 @@ _TYPES = {
 
 
 def _quantised(values: np.ndarray, kind: gguf.GGMLQuantizationType) -> np.ndarray:
-    if not kind.name.endswith("_K"):
+    if not kind.name.endswith(("_K", "_S")):
         return gguf.quantize(values, kind)
     blocks = np.empty(gguf.quant_shape_to_byte_shape(values.shape, kind), np.uint8)
     quantise_into(blocks.ctypes.data, kind, values)

@@ -108,7 +108,7 @@ def compile_level(level: str, compiler: str, output: Path, on_progress: Callable
     """
     options, link_options = llama_kernels.OPTIONS[output.suffix]
     sources = [*ARITHMETIC.glob("*.cpp"), *llama_kernels.SOURCES.glob("*.cpp")]
-    sources.sort(key=lambda each: ("products" not in each.name, each))  # the slowest first
+    sources.sort(key=lambda each: ("_blocks" not in each.name, each))  # the slowest first
     options = (*options, *compiler_options(level))
     compile_and_link(compiler, sources, output, options=options, link_options=link_options, on_progress=on_progress)
 

@@ -23,7 +23,7 @@ from meshinfer.engine.llama.cpu.library import GgmlKernels
 from meshinfer.engine.llama.ggml import POINTER, GgmlTensor
 from meshinfer.engine.llama.library import ggml_function
 from meshinfer.engine.llama.machine.random_model import F16, Q8_0
-from meshinfer.models.formats.gguf import GGML_TYPES, kind_of
+from meshinfer.models.formats.gguf import GGML_TYPES, grid_of, kind_of
 
 TOLERANCE = 0.05
 """The largest accepted relative error.
@@ -54,6 +54,11 @@ class TrialGraph:
         tensor = ggml.new_tensor(self._context, type_, *(*values.shape[::-1], 1, 1, 1)[:4])
         if type_ == ggml.I32:
             ctypes.memmove(_data(tensor), values.astype(np.int32).tobytes(), 4 * values.size)
+        elif grid_of(type_):  # quantising to these types takes seconds, and any bytes are valid
+            _, weights, size = GGML_TYPES[type_]
+            blocks = self._random.integers(0, 256, (values.size // weights, size), np.uint8)
+            blocks[:, -1 if kind_of(type_) == "iq1_m" else 1] = 0x10  # the upper bits of the scale
+            ctypes.memmove(_data(tensor), blocks.tobytes(), blocks.size)
         else:
             quantise_into(_data(tensor), type_, values)
         return tensor

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import threading
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
 from meshinfer.engine.llama.cpu.build import usable_library
-from meshinfer.engine.llama.ggml import POINTER, op_number
+from meshinfer.engine.llama.ggml import POINTER, GgmlTensor, op_number
 from meshinfer.engine.llama.library import ggml_function, start_backends
+from meshinfer.models.formats.gguf import grid_of
 
 log = logging.getLogger(__name__)
 
@@ -30,10 +32,20 @@ class GgmlKernels:
         of_type, of_node = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_int), ctypes.CFUNCTYPE(ctypes.c_bool, POINTER)
         self.takes_type: Callable[[int], bool] = of_type(("meshinfer_takes_type", library))
         self.takes_attention: Callable[[int], bool] = of_node(("meshinfer_takes_attention", library))
-        self.adopt: Callable[[int], None] = ctypes.CFUNCTYPE(None, POINTER)(("meshinfer_adopt", library))
+        self._set_grid = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p)(("meshinfer_set_grid", library))
+        self._adopt = ctypes.CFUNCTYPE(None, POINTER)(("meshinfer_adopt", library))
+        self._lock, self._prepared_types = threading.Lock(), set[int]()
         start_backends()
         cpu = ggml_function("ggml_backend_dev_by_type", POINTER, ctypes.c_int)(_CPU_DEVICE_TYPE)
         library.meshinfer_wrap_device(POINTER(cpu), (ctypes.c_int * len(_OPERATIONS))(*map(op_number, _OPERATIONS)))
+
+    def adopt(self, tensor: int) -> None:
+        """Make the kernels compute the products with a loaded weight. Several threads may call this."""
+        with self._lock:
+            if (type_ := GgmlTensor.from_address(tensor).type) not in self._prepared_types:
+                self._set_grid(type_, grid_of(type_))
+                self._prepared_types.add(type_)
+        self._adopt(tensor)
 
 
 def loaded_kernels() -> GgmlKernels | None:

@@ -2,19 +2,11 @@
 #include "experts.h"
 #include "schedule.h"
 
-namespace kernels {
-K_PRODUCTS(extern template);
-}
-
 namespace {
 
 using namespace kernels;
 
-Blocks blocks_of(int type) {
-  constexpr int NUMBERS[] = {2, 3, 6, 7, 8, 20, 39, 10, 11, 12, 13, 14, 23};  // of `ggml_type`, in the order of `Blocks`
-  const auto found = std::ranges::find(NUMBERS, type);
-  return found == std::end(NUMBERS) ? Blocks::none : (Blocks)(found - NUMBERS + 1);
-}
+Blocks blocks_of(int type) { return quantised_type((Blocks)type) ? (Blocks)type : Blocks::none; }
 
 // Describes a matrix, or the first of a stack.
 Weights weights_of(const Tensor* w) {
@@ -98,7 +90,7 @@ const Tensor* gated_activation(const Schedule& schedule, size_t i) {
   const Tensor *const one = schedule.steps[i].node, *const other = schedule.node(i + 1, one->op), *const glu = schedule.node(i + 2, ops.glu);
   if (!other || !glu || !takes_product(other) || !gate_of(glu) || !glu->is_contiguous_float()) return nullptr;
   const bool reads_both = (glu->src[0] == one && glu->src[1] == other) || (glu->src[0] == other && glu->src[1] == one);
-  const bool are_alike = one->src[0]->type == other->src[0]->type && one->src[1] == other->src[1] && one->src[2] == other->src[2];
+  const bool are_alike = one->src[1] == other->src[1] && one->src[2] == other->src[2];
   return reads_both && are_alike && schedule.graph.has_readers(one, 1) && schedule.graph.has_readers(other, 1) ? glu : nullptr;
 }
 
@@ -135,9 +127,11 @@ EXPORT bool meshinfer_takes_type(int type) {
   return type == ggml::F32 || type == ggml::F16 || type == ggml::BF16 || blocks_of(type) != Blocks::none;
 }
 
-// Makes our kernels compute the products with a loaded weight. K-quants are interleaved in place.
+EXPORT void meshinfer_set_grid(int type, const int8_t* values) { set_grid((Blocks)type, values); }
+
+// Makes our kernels compute the products with a loaded weight. Quantised weights are interleaved in place.
 EXPORT void meshinfer_adopt(Tensor* weight) {
-  narrow_prompts = Narrow::all, narrow_decode = true;  // llama.cpp also rounds the inputs of quantised weights to 8 bits
-  weight->extra = is_k_quant(blocks_of(weight->type)) ? &INTERLEAVED : &FILE_LAYOUT;
+  narrow_prompts = narrow_decode = true;  // llama.cpp also rounds the inputs of quantised weights to 8 bits
+  weight->extra = blocks_of(weight->type) != Blocks::none ? &INTERLEAVED : &FILE_LAYOUT;
   if (weight->extra == &INTERLEAVED) for_each_matrix(weight, interleave_in_place);
 }

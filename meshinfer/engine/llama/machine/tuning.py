@@ -58,14 +58,15 @@ def repacks(kind: str) -> bool:
 
 
 def kernel_choice() -> KernelChoice | None:
-    """Our CPU kernels, for the kinds of weights with which they are faster. None if this process has none."""
+    """Our CPU kernels, for the kinds of weights unless llama.cpp's own are clearly faster. None if this process has none."""
     library = loaded_kernels()
-    return library and KernelChoice(library, partial(_are_ours_faster, library))
+    return library and KernelChoice(library, partial(_keeps_ours, library))
 
 
-def _are_ours_faster(library: GgmlKernels, kind: str) -> bool:
+def _keeps_ours(library: GgmlKernels, kind: str) -> bool:
     def loads() -> dict[bool, _Load]:
-        return {False: (repacks(kind), KernelChoice(library, lambda _: False)), True: (False, KernelChoice(library))}
+        # Ours are the default, because they also fuse experts, which the test model lacks.
+        return {True: (False, KernelChoice(library)), False: (repacks(kind), KernelChoice(library, lambda _: False))}
 
     return _chosen(f"{library.path.stem}-{kind}", kind, loads)
 

@@ -37,10 +37,9 @@ from meshinfer.system.host import is_linux
 from meshinfer.system.native.kernel_compiler import ARITHMETIC, FLAGS, find_compiler, sources_digest
 
 HERE = _SOURCES = Path(__file__).parent
-UNITS = (
-    "products", "k_products", "fast", "kv_format", "recurrent", "activations", "large_arrays", "capture", "fallbacks", "blas",
-    "buffers", "tasks",
-)  # fmt: skip
+UNITS = sorted(
+    (*ARITHMETIC.glob("*.cpp"), *_SOURCES.glob("*.cpp")), key=lambda each: ("_blocks" not in each.name, each)
+)
 """The library's C++ source files, the slowest to compile first."""
 
 MLX_DIRECTORY = b"/directory-of-libmlx.so".ljust(1024, b"_")
@@ -147,7 +146,7 @@ def compile_library(compiler: str, target: Target, output: Path, tell: Callable[
     """
     compile_and_link(
         compiler,
-        [(ARITHMETIC if unit == "k_products" else _SOURCES) / f"{unit}.cpp" for unit in UNITS],
+        UNITS,
         output,
         options=(*FLAGS, *compiler_options(target.level), f"-I{target.mlx}/include"),
         link_options=("-lmlx", f"-L{target.mlx}/lib", f"-Wl,-rpath,{MLX_DIRECTORY.decode()}"),

@@ -1,4 +1,4 @@
-"""Decides whether decode and speculative steps round their activations to 8 bits, as prefill does for K-quants.
+"""Decides whether decode and speculative steps round their activations to 8 bits, as prefill does.
 
 That rounding can amplify a last-bit difference enough to change a token. So by default only *batch-invariant* models
 use it. For such a model, a token's results are bit-identical in prefill, speculative, batched and plain decode steps.
@@ -10,6 +10,7 @@ import ctypes
 
 from mlx import nn
 from mlx_lm.models.cache import ArraysCache, KVCache, make_prompt_cache
+from mlx_lm.models.switch_layers import QuantizedSwitchLinear
 
 from meshinfer.engine.mlx.cpu.library import has_function
 from meshinfer.engine.mlx.gguf.layers import BlockLayer
@@ -27,26 +28,28 @@ def choose_decode_precision(model: nn.Module) -> None:
     """Set this process's decode precision to suit its main model. Does nothing without the CPU kernels."""
     if has_function("meshinfer_use_narrow_decode"):
         bits = prefill_bits()
-        is_narrow = bits != 16 and any(map(_is_k_quant, model.modules())) and (bits == 8 or is_batch_invariant(model))
+        is_narrow = bits != 16 and any(map(_is_quantised, model.modules())) and (bits == 8 or is_batch_invariant(model))
         ctypes.CDLL(None).meshinfer_use_narrow_decode(is_narrow)
 
 
 def is_batch_invariant(model: nn.Module) -> bool:
     """Whether the kernels give each token bit-identical results for any step length and batch.
 
-    That requires all large matrices in the layers to be K-quants, and no sliding window, which would reorder the keys.
+    That requires all large matrices in the layers to be quantised, and no sliding window, which would reorder the keys.
     """
     products = [each for layer in layers_of(model) for each in layer.modules() if _is_product(each)]
     has_plain_caches = all(type(each) in (KVCache, ArraysCache) for each in make_prompt_cache(model))
-    return has_plain_caches and all(_is_k_quant(each) or _is_small_float(each) for each in products)
+    return has_plain_caches and all(_is_quantised(each) or _is_small_float(each) for each in products)
 
 
 def _is_product(module: nn.Module) -> bool:
     return "weight" in module and module["weight"].ndim > 1 and not isinstance(module, nn.Conv1d)
 
 
-def _is_k_quant(module: nn.Module) -> bool:
-    return isinstance(module, BlockLayer) and module.mode.endswith("_k")
+def _is_quantised(module: nn.Module) -> bool:
+    """Whether its products are computed in integers."""
+    is_known = isinstance(module, (nn.QuantizedLinear, QuantizedSwitchLinear))
+    return isinstance(module, BlockLayer) or (is_known and module.mode in ("affine", "mxfp4"))
 
 
 def _is_small_float(module: nn.Module) -> bool:

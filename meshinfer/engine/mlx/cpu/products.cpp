@@ -8,10 +8,6 @@
 #include "large_arrays.h"
 #include "operation.h"
 
-namespace kernels {
-K_PRODUCTS(extern template);
-}
-
 namespace {
 
 using namespace kernels;
@@ -36,17 +32,12 @@ struct Matrix {
   // Describes the matrix for the kernels. For a stack, it describes the first matrix.
   Weights weights() const {
     if (blocks != Blocks::none) {
-      const int pitch = arrays[0].shape(-1), weights = pitch / size_of(blocks).bytes * size_of(blocks).weights;
+      const int pitch = arrays[0].shape(-1), weights = pitch / quantised_type(blocks)->bytes * quantised_type(blocks)->weights;
       return {rows, weights, 0, 0, Format::f32, arrays[0].data<char>(), nullptr, nullptr, pitch, blocks, is_interleaved};
     }
     Weights w{rows, columns(), bits, group, format(), arrays[0].data<char>()};
     if (bits) w.scales = arrays[1].data<char>(), w.biases = arrays[2].data<char>();
     return w;
-  }
-  bool is_like(const Matrix& other) const {
-    return bits == other.bits && group == other.group && (blocks == Blocks::none) == (other.blocks == Blocks::none) &&
-           is_k_quant(blocks) == is_k_quant(other.blocks) &&
-           (format() == Format::small_float_scale) == (other.format() == Format::small_float_scale);
   }
   // Whether all arrays are already in memory, so that they can be read before MLX evaluates their operation.
   bool is_stored() const {
@@ -83,7 +74,7 @@ class Linear : public mx::Primitive {
     std::shared_ptr<Together> together;
     if (type == mx::float32 && matrix.is_stored()) {
       together = last.lock();
-      if (!together || together->input != x.id() || !together->matrices[0].is_like(matrix))
+      if (!together || together->input != x.id())
         last = together = std::make_shared<Together>(Together{x.id(), {}, {}});
       together->matrices.push_back(matrix);
     }
@@ -175,7 +166,7 @@ std::optional<Matrix> packed(const array& w, const array& scales, const std::opt
   const int usual_bits = mode == "mxfp8" ? 8 : 4, usual_group = is_affine ? 64 : mode == "nvfp4" ? 16 : 32;
   const int b = bits.value_or(usual_bits), g = group.value_or(usual_group);
   const bool is_known =
-      is_affine ? biases && b >= 1 && b <= 8 && g >= 32 && is_float(scales) && is_float(*biases) && biases->shape() == scales.shape()
+      is_affine ? biases && b >= 2 && b <= 8 && b != 7 && g >= 32 && is_float(scales) && is_float(*biases) && biases->shape() == scales.shape()
                 : (mode == "mxfp4" || mode == "mxfp8" || mode == "nvfp4") && !biases && b == usual_bits && g == usual_group &&
                       scales.dtype() == mx::uint8;
   if (!is_known || w.dtype() != mx::uint32 || w.ndim() < 2 || !w.size() || (int64_t)w.shape(-1) * 32 % (b * g)) return std::nullopt;
@@ -200,12 +191,11 @@ std::optional<Matrix> plain(const array& w, const array& x, mx::Stream s) {
 // interleaved rows.
 std::optional<Matrix> of_blocks(const array& w, int columns, const std::string& mode, mx::Stream s) {
   const bool is_interleaved = mode.ends_with('+');
-  const Blocks blocks = blocks_named(mode.substr(0, mode.size() - is_interleaved));
-  if (blocks == Blocks::none) return std::nullopt;
-  const BlockSize size = size_of(blocks);
-  if (w.dtype() != mx::uint8 || w.ndim() < 2 || columns % size.weights || columns / size.weights * size.bytes != w.shape(-1))
+  const QuantisedType* const type = quantised_type(mode.substr(0, mode.size() - is_interleaved));
+  if (!type) return std::nullopt;
+  if (w.dtype() != mx::uint8 || w.ndim() < 2 || columns % type->weights || columns / type->weights * type->bytes != w.shape(-1))
     throw std::invalid_argument("the weights are not " + std::to_string(columns) + " columns in blocks of " + mode);
-  return Matrix{w.shape(-2), 0, 0, {in_order(w, s)}, blocks, is_interleaved};
+  return Matrix{w.shape(-2), 0, 0, {in_order(w, s)}, type->blocks, is_interleaved};
 }
 
 // Computes x times `w` without transposing `w`, on all threads.
@@ -251,7 +241,7 @@ std::optional<array> gated_experts(const array& hidden, const array& which, cons
   if (!down.is_stored() || hidden.dtype() != mx::float32 || (!is_silu && !is_unevaluated(hidden, "GeluTimes"))) return std::nullopt;
   const array &left = hidden.inputs()[0], &right = hidden.inputs()[1];
   const StoredExperts *const gate = StoredExperts::of(left, which), *const up = StoredExperts::of(right, which);
-  if (!gate || !up || left.inputs()[0].id() != right.inputs()[0].id() || !gate->stack.is_like(up->stack)) return std::nullopt;
+  if (!gate || !up || left.inputs()[0].id() != right.inputs()[0].id()) return std::nullopt;
   mx::Shape shape = hidden.shape();
   shape.back() = down.rows;
   const Gate times = is_silu ? activated_times<silu> : activated_times<gelu>;
@@ -351,19 +341,18 @@ array dequantize(const array& w, const array& scales, const std::optional<array>
                  std::optional<int> bits, const std::string& mode, const std::optional<array>& global_scale,
                  std::optional<Dtype> dtype, StreamOrDevice device) {
   const Stream s = to_stream(device);
-  const Blocks blocks = blocks_named(mode);
-  if (blocks == Blocks::none || s.device != Device::cpu) {
+  const QuantisedType* const type = quantised_type(mode);
+  if (!type || s.device != Device::cpu) {
     static const auto mlx = original(&dequantize);
     return mlx(w, scales, biases, group_size, bits, mode, global_scale, dtype, s);
   }
-  const BlockSize size = size_of(blocks);
   Shape shape = w.shape();
-  shape.back() = shape.back() / size.bytes * size.weights;
+  shape.back() = shape.back() / type->bytes * type->weights;
   const Matrix matrix = *of_blocks(w, shape.back(), mode, s);
-  return Operation::make("Dequantize", s, std::move(shape), float32, matrix.arrays, [blocks](const auto& in, array& out) {
-    return [=, from = in[0].template data<char>(), to = out.data<float>(), pitch = in[0].shape(-1), columns = out.shape(-1), size = out.size()] {
-      read_rows(blocks, from, pitch, size / columns, columns, to);
-    };
+  return Operation::make("Dequantize", s, std::move(shape), float32, matrix.arrays, [blocks = type->blocks](const auto& in, array& out) {
+    const int columns = out.shape(-1), rows = out.size() / columns;
+    const Weights all{rows, columns, 0, 0, Format::f32, in[0].template data<char>(), nullptr, nullptr, in[0].shape(-1), blocks};
+    return [all, to = out.data<float>()] { read_rows(all, to); };
   });
 }
 
@@ -397,7 +386,7 @@ array multiply(const array& a, const array& b, StreamOrDevice device) {
   if (is_unevaluated(gate, "Linear") && is_unevaluated(b, "Linear") && gate.inputs()[0].id() == b.inputs()[0].id()) {
     const Matrix& left = static_cast<const Linear&>(gate.primitive()).matrix;
     const Matrix& right = static_cast<const Linear&>(b.primitive()).matrix;
-    if (left.is_like(right) && left.is_stored() && right.is_stored())
+    if (left.is_stored() && right.is_stored())
       return Operation::make("GatedLinear", s, a.shape(), a.dtype(), {gate.inputs()[0]}, [times, left, right](const auto& in, array& out) {
         return [times, left = left.weights(), right = right.weights(), x = Rows(in[0]), result = Result(out)] {
           std::vector<float> space, wide;
@@ -465,22 +454,20 @@ array gather_mm(array a, array b, std::optional<array> lhs, std::optional<array>
 
 // Python calls the following functions through ctypes.
 
-// Sets the bits to which prefill activations are rounded: 16 or 8. With 0, only products with K-quants use 8 bits.
-extern "C" void meshinfer_use_prefill_bits(int bits) { narrow_prompts = bits == 8 ? Narrow::all : bits ? Narrow::none : Narrow::k_quants; }
+// Sets the bits to which prefill activations are rounded: 16 or 8.
+extern "C" void meshinfer_use_prefill_bits(int bits) { narrow_prompts = bits != 16; }
 
 extern "C" void meshinfer_use_narrow_decode(bool is_on) { narrow_decode = is_on; }
 
 extern "C" void meshinfer_use_step_choices(int choices) { step_choices = choices; }
 
-// Interleaves a stack of matrices into panels, in place. Returns false unless the type is a K-quant.
-extern "C" bool meshinfer_interleave(const char* type, char* values, int matrices, int rows, int pitch) {
-  const Blocks blocks = blocks_named(type);
-  if (!is_k_quant(blocks)) return false;
+// Interleaves a stack of matrices of GGUF blocks into panels, in place.
+extern "C" void meshinfer_interleave(const char* type, char* values, int matrices, int rows, int pitch) {
+  const Blocks blocks = quantised_type(type)->blocks;
   constexpr int BAND = 16 * PANEL_ROWS;
   const int bands = (rows + BAND - 1) / BAND;
   Threads::shared().run(matrices * bands, [&](int part) {
     const int first = part % bands * BAND;
     interleave_in_place(blocks, values + ((int64_t)(part / bands) * rows + first) * pitch, pitch, std::min(BAND, rows - first));
   });
-  return true;
 }

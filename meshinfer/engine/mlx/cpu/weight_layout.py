@@ -1,4 +1,4 @@
-"""Rearranges GGUF K-quant weights in place into the CPU kernels' interleaved layout (`k_blocks.h`).
+"""Rearranges GGUF weights in place into the CPU kernels' interleaved layout (`panels.h`).
 
 The kernels also accept the file's layout, but must then interleave the rows again in every product.
 """
@@ -26,22 +26,22 @@ def interleave_weights(model: nn.Module, loaded: Iterable[mx.array]) -> None:
             # Group the layers by weight address, so that tied weights are interleaved only once.
             users.setdefault(np.asarray(layer.weight).ctypes.data, []).append(layer)
     for layers in users.values():
-        if not any(isinstance(layer, BlockEmbedding) for layer in layers):
-            is_interleaved = _interleave(layers[0].mode, np.asarray(layers[0].weight))
+        blocks = np.asarray(layers[0].weight)
+        if blocks.flags.c_contiguous and not any(isinstance(layer, BlockEmbedding) for layer in layers):
+            _interleave(layers[0].mode, blocks)
             for layer in layers:
-                layer.is_interleaved = is_interleaved
+                layer.is_interleaved = True
 
 
-def _interleave(kind: str, blocks: NDArray[np.uint8]) -> bool:
-    """Interleave a matrix or a stack of matrices in place. Returns False if it was left unchanged."""
+def _interleave(kind: str, blocks: NDArray[np.uint8]) -> None:
+    """Interleave a matrix or a stack of matrices in place."""
     rows, pitch = blocks.shape[-2:]
-    matrices = blocks.size // (rows * pitch)
-    return blocks.flags.c_contiguous and _function()(kind.encode(), blocks.ctypes.data, matrices, rows, pitch)
+    _function()(kind.encode(), blocks.ctypes.data, blocks.size // (rows * pitch), rows, pitch)
 
 
 @cache
 def _function() -> Any:
     function = ctypes.CDLL(None).meshinfer_interleave
     function.argtypes = [ctypes.c_char_p, ctypes.c_void_p, *[ctypes.c_int] * 3]
-    function.restype = ctypes.c_bool
+    function.restype = None
     return function

@@ -3,6 +3,7 @@
 // Arguments: a file of blocks; for a slow emulator a number n, to multiply matrices of every n-th kind and shape only.
 #include <cstdio>
 #include <random>
+#include <span>
 #include <string>
 
 #include "activations.h"
@@ -49,9 +50,8 @@ struct Products {
     }
   }
 
-  void compare(const std::string& name, const std::vector<float>& found, bool are_rounded, bool is_k = false) const {
-    // Inputs are rounded to 16 bits. For K-quants, 128 of them share one scale, so their steps are coarser.
-    const double tolerance = is_k ? 2e-4 : are_rounded ? 1.2e-4 : 1e-5;
+  void compare(const std::string& name, const std::vector<float>& found, bool are_rounded) const {
+    const double tolerance = are_rounded ? 2e-4 : 1e-5;  // rounded to 16 bits, with up to 128 inputs for one scale
     double error = 0;
     for (size_t i = 0; i < found.size(); ++i) error = worse(error, std::abs(found[i] - sums[i]) / sizes[i]);
     if (!(error < tolerance)) std::printf("%s: off by %g\n", name.c_str(), error), ++wrong;
@@ -153,24 +153,25 @@ static std::vector<float> narrow_inputs(size_t count, bool is_extreme) {
 }
 
 template <class Weight>
-static void test_many(const std::string& name, const Weights& w, const std::vector<Weight>& meant, const std::vector<float>& x,
-                      bool is_narrow) {
-  std::vector<const float*> inputs;
-  for (size_t at = 0; at < x.size(); at += w.columns) inputs.push_back(&x[at]);
-  std::vector<float> out(inputs.size() * w.rows);
-  ManyInputs many;
-  for (int from = 0, depth = is_k_quant(w.blocks) ? w.columns : DEPTH; from < w.columns; from += depth) {
-    many.prepare(w, inputs.data(), (int)inputs.size(), from, std::min(w.columns, from + depth), is_narrow);
-    for (int panel = 0; panel * N < w.rows; ++panel) many.multiply(w, panel, &out[panel * N], w.rows);
+static void test_product(const std::string& name, const Weights& w, const std::vector<Weight>& meant, int count) {
+  const auto product = [&](const std::vector<float>& x, int first, int inputs) {
+    std::vector<const float*> rows;
+    for (int m = first; m < first + inputs; ++m) rows.push_back(&x[(size_t)m * w.columns]);
+    std::vector<float> out((size_t)inputs * w.rows);
+    multiply({{w, out.data()}}, rows);
+    return std::pair(rows, out);
+  };
+  const bool is_quantised = quantised_type(w);
+  for (int pass = 0; pass < (is_quantised ? 4 : 1); ++pass) {
+    narrow_prompts = narrow_decode = pass;
+    const size_t size = (size_t)count * w.columns;
+    const std::vector<float> x = pass % 3 ? narrow_inputs(size, pass == 2) : normal(size);
+    const auto [inputs, out] = product(x, 0, count);
+    if (pass < 3) Products(inputs, meant, w.rows).compare((pass ? "8 bits: " : "") + name, out, is_quantised);
+    if (is_quantised && !std::ranges::equal(product(x, count - 1, 1).second, std::span(out).last(w.rows)))
+      std::printf("%s: an input's result depends on the others\n", name.c_str()), ++wrong;
   }
-  Products(inputs, meant, w.rows).compare((is_narrow ? "8 bits: " : "many: ") + name, out, IntegerPanels<16>::are_faster(w), is_k_quant(w.blocks));
-}
-
-template <class Weight>
-static void test_many(const std::string& name, const Weights& w, const std::vector<Weight>& meant, const std::vector<float>& x) {
-  test_many(name, w, meant, x, false);
-  if (ManyInputs::faster_in_8_bits(w))
-    for (bool is_extreme : {false, true}) test_many(name, w, meant, narrow_inputs(x.size(), is_extreme), true);
+  narrow_prompts = narrow_decode = false;
 }
 
 static void test_untransposed(const std::string& name, const Stored& w, int count) {
@@ -189,63 +190,49 @@ static void test_untransposed(const std::string& name, const Stored& w, int coun
 
 static void test_products(int every) {
   int tried = 0;
-  for (int bits : {0, 3, 4, 5, 8})
+  for (int bits : {0, 2, 3, 4, 5, 6, 8})
     for (Format format : {Format::f32, Format::bf16, Format::f16, Format::fp4_scale, Format::small_float_scale})
       for (int group : {16, 32, 64, 128})
         for (int rows : {1, 7, 75})
-          for (int count : {1, 2, 3, 5, 7, 16, 17, 40}) {
+          for (int count : {1, 2, 3, 7, 17, 40}) {
             const bool exists = format == Format::small_float_scale ? (bits == 4 || bits == 8) && group == 4 * bits
                                 : format == Format::fp4_scale       ? bits == 4 && group == 32
                                                                     : group >= 32;
             if (!exists || tried++ % every) continue;
             const int columns = (rows > N ? 9 : 5) * group;  // a row ends in the middle of a register
             const Stored w(rows, columns, bits, group, format);
-            const std::vector<float> x = normal((size_t)count * columns);
-            std::vector<const float*> inputs;
-            for (int m = 0; m < count; ++m) inputs.push_back(&x[(size_t)m * columns]);
-            const Products expected(inputs, w.meant, rows);
             const std::string name = std::to_string(count) + " inputs, " + std::to_string(rows) + " rows, " +
                                      std::to_string(bits) + " bits, groups of " + std::to_string(group) + ", format " +
                                      std::to_string((int)format);
-            std::vector<float> out((size_t)count * rows);
-            if (count <= FewInputs::MOST) {
-              FewInputs few;
-              few.prepare(w.weights, inputs.data(), count);
-              few.multiply(w.weights, 0, rows, out.data(), rows);
-              expected.compare("few: " + name, out, (bits == 4 || bits == 8) && !w.weights.has_small_floats());
-            }
-            test_many(name, w.weights, w.meant, x);
+            test_product(name, w.weights, w.meant, count);
             if (count % 16 == 1) test_untransposed(name, w, count);
           }
 }
 
-// Blocks of GGUF files, and the weights that they stand for: records of type, rows, columns, bytes of a row, and the data.
+// Blocks of GGUF files, and the weights that they stand for. A record has the type, the rows, the columns, the bytes of a
+// row and those of the type's grid, and then the grid, the blocks and the weights.
 static void test_blocks(const char* path) {
   FILE* const file = std::fopen(path, "rb");
-  int32_t head[4];
+  int32_t head[5];
   while (file && std::fread(head, sizeof head, 1, file) == 1) {
-    const auto [type, rows, columns, pitch] = head;
+    const auto [type, rows, columns, pitch, grid_bytes] = head;
+    std::vector<int8_t> grid(grid_bytes);
     std::vector<char> values((size_t)rows * pitch);
     std::vector<float> meant((size_t)rows * columns), found(meant.size());
-    if (std::fread(values.data(), values.size(), 1, file) + std::fread(meant.data(), 4 * meant.size(), 1, file) != 2) break;
+    std::fread(grid.data(), 1, grid.size(), file), std::fread(values.data(), 1, values.size(), file);
+    if (!std::fread(meant.data(), 4 * meant.size(), 1, file)) break;
     const std::string name = "blocks of type " + std::to_string(type);
-    read_rows((Blocks)type, values.data(), pitch, rows, columns, found.data());
-    compare(name, found, {meant.begin(), meant.end()});
     const Weights w{rows, columns, 0, 0, Format::f32, values.data(), nullptr, nullptr, pitch, (Blocks)type};
+    set_grid(w.blocks, grid.data());
+    read_rows(w, found.data());
+    compare(name, found, {meant.begin(), meant.end()});
     std::vector<char> panels = values;
     Weights interleaved = w;
     interleaved.values = panels.data(), interleaved.is_interleaved = true;
-    if (is_k_quant(w.blocks)) interleave_in_place(w.blocks, panels.data(), pitch, rows);
-    for (int count : {1, 2, 3, 6, 17}) {
-      const std::vector<float> x = normal((size_t)count * columns);
-      std::vector<const float*> inputs;
-      for (int m = 0; m < count; ++m) inputs.push_back(&x[(size_t)m * columns]);
-      std::vector<float> out((size_t)count * rows);
-      multiply({{w, out.data()}}, inputs);
-      Products(inputs, meant, rows).compare("as chosen: " + name, out, true, is_k_quant(w.blocks));
-      test_many(name, w, meant, x);
-      if (is_k_quant(w.blocks)) test_many("interleaved " + name, interleaved, meant, x);
-    }
+    interleave_in_place(w.blocks, panels.data(), pitch, rows);
+    for (int count : {1, 2, 3, 4, 7, 9, 17}) test_product(name, w, meant, count), test_product("interleaved " + name, interleaved, meant, count);
+    restore_in_place(w.blocks, panels.data(), pitch, rows);
+    if (panels != values) std::printf("%s are not restored\n", name.c_str()), ++wrong;
   }
   if (!file || !std::feof(file)) std::printf("%s cannot be read\n", path), ++wrong;
 }

@@ -67,7 +67,7 @@ def quantized_matmul(inputs: Inputs, bits: int, group: int) -> Results:
     for (scales, dtype), outputs, columns in product(FLOATS.items(), OUTPUT_ROWS, (group, 384)):
         packed = mx.quantize(inputs.normal(outputs, columns, dtype=dtype), group_size=group, bits=bits)
         for rows in INPUT_ROWS if columns > group else (1, 17):
-            x = inputs.normal(rows, columns)
+            x = inputs.normal(rows, columns) / columns**0.5  # a lone result may be much smaller than its terms
             name = f"{rows} rows of {columns}, {outputs} outputs, {scales} scales"
             results[name] = mx.quantized_matmul(x, *packed, group_size=group, bits=bits)
     return results

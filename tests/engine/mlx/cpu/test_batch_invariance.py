@@ -10,6 +10,7 @@ from pathlib import Path
 import mlx.core as mx
 import numpy as np
 import pytest
+from mlx import nn
 
 from meshinfer.engine.mlx.caches.kv_cache import CacheTable
 from meshinfer.engine.mlx.cpu.precision import choose_decode_precision, is_batch_invariant
@@ -32,9 +33,18 @@ def loaded(directory: Path) -> Stage:
     return load_seat(directory, 0, None, computes_float32=True, keeps_weights=True, kv_format="f16").stage
 
 
-@pytest.fixture(scope="module", params=["llama", "qwen35moe"])
+@pytest.fixture(scope="module", params=["llama", "qwen35moe", "Q8_0", "MLX"])
 def stage(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stage:
-    return loaded(k_quant_stored(request.param, tmp_path_factory.mktemp("model")))
+    directory = tmp_path_factory.mktemp("model")
+    if request.param in ("llama", "qwen35moe"):
+        return loaded(k_quant_stored(request.param, directory))
+    if request.param == "Q8_0":
+        return loaded(tiny_stored("llama", directory, weight_type="Q8_0"))
+    plain = loaded(tiny_stored("llama", directory))
+    plain.release()
+    nn.quantize(plain.model, 32, 4)
+    mx.eval(plain.model.parameters())
+    return Stage(plain.model, 0, plain.end)
 
 
 @pytest.fixture(autouse=True)
@@ -94,6 +104,5 @@ def test_the_setting_still_offers_16_bits(stage: Stage, monkeypatch: pytest.Monk
     assert 1e-3 < np.linalg.norm(logits_in_steps(stage, (0, 1)) - narrow) / np.linalg.norm(narrow) < 0.1
 
 
-def test_other_quantisations_and_sliding_windows_are_not_invariant(tmp_path: Path) -> None:
-    assert not is_batch_invariant(loaded(tiny_stored("llama", tmp_path / "bytes", weight_type="Q8_0")).model)
+def test_sliding_windows_are_not_invariant(tmp_path: Path) -> None:
     assert not is_batch_invariant(loaded(k_quant_stored("gemma2", tmp_path / "windows")).model)

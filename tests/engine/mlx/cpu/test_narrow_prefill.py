@@ -17,10 +17,6 @@ from tests.engine.mlx.gguf.test_blocks import random_blocks
 LIBRARY = prepare_process().kernels.path
 pytestmark = pytest.mark.skipif(LIBRARY is None, reason=prepare_process().kernels.told)
 
-WIDE = {"q8_0", "iq4_nl", "iq4_xs", 8}
-"""Weights that span a whole byte. Only VNNI and Arm's dot products multiply them with 8 bits."""
-HAS_BYTE_PRODUCTS = LIBRARY is not None and not LIBRARY.name.startswith("armv8-a")
-
 
 def in_bits(bits: int, compute: Callable[[], mx.array]) -> np.ndarray:
     library = ctypes.CDLL(str(LIBRARY))
@@ -31,9 +27,9 @@ def in_bits(bits: int, compute: Callable[[], mx.array]) -> np.ndarray:
         library.meshinfer_use_prefill_bits(16)
 
 
-def assert_close(compute: Callable[[], mx.array], expected: np.ndarray, *, is_rounded: bool = True) -> None:
+def assert_close(compute: Callable[[], mx.array], expected: np.ndarray) -> None:
     error = np.linalg.norm(in_bits(8, compute) - expected) / np.linalg.norm(expected)
-    assert 1e-3 * (is_rounded and HAS_BYTE_PRODUCTS) <= error < 1.5e-2
+    assert 1e-3 <= error < 1.5e-2
 
 
 def normal(*shape: int) -> mx.array:
@@ -48,19 +44,18 @@ def test_blocks_of_every_type(kind: str, tokens: int, rows: int) -> None:
     assert_close(
         lambda: mx.quantized_matmul(x, blocks, scales=blocks, mode=kind),
         np.array(x) @ meant.T,
-        is_rounded=kind not in WIDE,
     )
 
 
 @pytest.mark.parametrize(
     ("bits", "group", "mode"),
-    [*((bits, group, "affine") for bits in (4, 8) for group in (32, 64, 128)), (4, 32, "mxfp4")],
+    [*((bits, group, "affine") for bits in (2, 3, 4, 5, 6, 8) for group in (32, 64, 128)), (4, 32, "mxfp4")],
 )
 def test_packed_weights(bits: int, group: int, mode: str) -> None:
     options, x = {"bits": bits, "group_size": group, "mode": mode}, normal(37, 4096 + 3 * group)
     packed = mx.quantize(normal(75, x.shape[1]), **options)
     meant = np.array(mx.dequantize(*packed, **options, dtype=mx.float32))
-    assert_close(lambda: mx.quantized_matmul(x, *packed, **options), np.array(x) @ meant.T, is_rounded=bits not in WIDE)
+    assert_close(lambda: mx.quantized_matmul(x, *packed, **options), np.array(x) @ meant.T)
 
 
 @pytest.mark.parametrize("up_kind", ["q6_k", "q8_0"])
@@ -73,7 +68,7 @@ def test_a_gated_layer_whose_matrices_differ(up_kind: str) -> None:
         return nn.silu(left) * right
 
     expected = np.array(nn.silu(mx.array(np.array(x) @ gate_meant.T))) * (np.array(x) @ up_meant.T)
-    assert_close(compute, expected, is_rounded=up_kind not in WIDE)
+    assert_close(compute, expected)
 
 
 def test_experts_that_get_few_rows_of_a_prompt() -> None:
@@ -92,12 +87,3 @@ def test_decode_and_speculative_steps_keep_their_bits_unless_the_model_chooses_8
         in_bits(bits, lambda: mx.quantized_matmul(x, blocks, scales=blocks, mode="q4_k")) for bits in (8, 16)
     )
     np.testing.assert_array_equal(narrow, usual)
-
-
-@pytest.mark.parametrize(("kind", "bits"), [("q4_k", 8), ("q4_0", 16)])
-def test_by_default_only_k_quants_take_8_bits(kind: str, bits: int) -> None:
-    (blocks, _), x = random_blocks(kind, 75, columns=512), normal(40, 512)
-    automatic, chosen = (
-        in_bits(each, lambda: mx.quantized_matmul(x, blocks, scales=blocks, mode=kind)) for each in (0, bits)
-    )
-    np.testing.assert_array_equal(automatic, chosen)

@@ -59,7 +59,7 @@ def difference(ours: mx.array, plain: mx.array, least_tolerance: float = 0.0) ->
 
 @pytest.mark.parametrize("case", CASES)
 def test_an_operation_gives_what_mlx_gives(case: str, plain_results: Results) -> None:
-    least = ROUNDED if case.startswith(("quantized_matmul, 4 bits", "quantized_matmul, 8 bits")) else 0.0
+    least = ROUNDED if case.startswith("quantized_matmul, ") else 0.0
     found = {
         name: difference(array, plain_results[f"{case}: {name}"], least) for name, array in results_of(case).items()
     }

@@ -218,7 +218,7 @@ def test_an_arm_processor_gets_the_levels_that_all_its_cores_have() -> None:
     raspberry_pi_5 = f"{raspberry_pi_4} aes pmull sha1 sha2 atomics fphp asimdhp asimdrdm lrcpc dcpop asimddp"
     assert levels(raspberry_pi_4) == levels() == ["armv8-a"]
     assert levels(raspberry_pi_5) == ["armv8.2-a-dotprod", "armv8-a"]
-    assert levels(f"{raspberry_pi_5} i8mm bf16") == ["armv8.2-a-i8mm", "armv8.2-a-dotprod", "armv8-a"]
+    assert levels(f"{raspberry_pi_5} i8mm bf16") == ["armv8.2-a-dotprod", "armv8-a"]
     assert levels(raspberry_pi_5, raspberry_pi_4) == ["armv8-a"]
 
 
