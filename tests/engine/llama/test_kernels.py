@@ -86,7 +86,11 @@ def test_an_architecture_keeps_its_logits_and_splits_exactly(name: str, tmp_path
         assert np.array_equal(logits(quantised, KERNELS, *sorted({points[0], points[-1]})), logits(quantised, KERNELS))
 
 
-@pytest.fixture(scope="module", params=[("llama", "Q6_K", True), ("qwen35moe", "Q4_K", False), ("qwen3moe", "IQ3_S", False)], ids=str)
+@pytest.fixture(
+    scope="module",
+    params=[("llama", "Q6_K", True), ("qwen35moe", "Q4_K", False), ("qwen3moe", "IQ3_S", False)],
+    ids=str,
+)
 def k_quants(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     name, kind, tied = request.param
     return write_gguf_model(name, tmp_path_factory.mktemp(name), layers=4, keys=WIDE, weight_type=kind, tied=tied)
