@@ -194,6 +194,10 @@ class Backend(Protocol):
         """
         ...
 
+    async def context_with_absent(self, model_id: ModelId) -> tuple[int, list[str]]:
+        """The longest conversation if the absent laptops returned, and their names. 0 if none is absent."""
+        ...
+
     async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
         """Return the temporary reason why a context of `tokens` tokens does not fit, or None if it can never fit."""
         ...

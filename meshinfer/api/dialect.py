@@ -118,6 +118,8 @@ class GenerationInput:
     answer_format: AnswerFormat | None = None
     truncates: bool = False
     """Drop the oldest of `messages` if they do not fit (`truncation`). Otherwise that is an error."""
+    keeps_documents: bool = False
+    """With `truncates`: never drop a user's message that has a document or an image."""
     suffix: str = ""
     """The text after the completion. With it, `prompts` are the texts before the completion (fill-in-the-middle)."""
     dry_breakers: tuple[str, ...] = ()

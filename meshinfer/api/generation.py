@@ -210,11 +210,22 @@ class Generation:
         with self._tokenising():
             return await self._prepare(images)
 
+    @property
+    def _is_tool_loop(self) -> bool:
+        """Whether tools have added to the conversation. An agent cannot remove their images, but can fetch them again."""
+        return any(each["role"] == "tool" for each in self.request.messages)
+
+    @property
+    def _may_omit(self) -> bool:
+        """Whether earlier images and documents may give way to later ones, at the limits for one request."""
+        return self._is_tool_loop or (self.request.truncates and not self.request.keeps_documents)
+
     async def _read_documents(self) -> None:
         if any(documents_in(self.request.messages)):
             card = await self._backend.model_card(self.request.model_id)
             context = self.context
             asked = DocumentRequest(self.client_key_id, card.vision is not None, context.stores_cache, context.account)
+            asked = replace(asked, may_omit=self._may_omit)
             messages = await self._documents.expand(self.request.messages, asked, self.warnings)
             self.request = replace(self.request, messages=messages)
 
@@ -227,12 +238,14 @@ class Generation:
         needed = [part.param for part in question_parts(self.request.messages)]
         reason = f"{card.model_id} does not accept images"
         if card.vision is not None:
-            read = await self._images.read(sources, set(needed), self.warnings.append, self.context.account)
+            read = await self._images.read(
+                sources, set(needed), self.warnings.append, self.context.account, may_omit=self._may_omit
+            )
             self.request = replace(self.request, messages=without_unreadable(self.request.messages, map(bool, read)))
             try:
                 return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
             except (NoRoom, MissingExtra) as error:
-                if needed or isinstance(error, NodeAway):
+                if needed or isinstance(error, NodeAway) or (isinstance(error, NoRoom) and not self._is_tool_loop):
                     raise
                 reason = str(error)
         elif needed:
@@ -305,9 +318,12 @@ class Generation:
         self._prompt_tokens = self.progress.prompt_tokens = tokenised.token_count
         steps.check(tokenised.prompts)
         self.context.account.charge(sum(map(self._held_bytes, tokenised.prompts)))
-        # Report only the client's own messages as dropped. Truncation first drops the example messages of a
-        # user-defined model, which the client did not send.
-        self._dropped_messages = max(0, tokenised.prompts[0].dropped_messages - steps.example_count)
+        examples = steps.dropped_examples(tokenised.prompts[0])
+        self._dropped_messages = tokenised.prompts[0].dropped_messages - examples
+        if examples:
+            self.warnings.append(
+                f"left out {examples} of the messages that the model was saved with: the context is full"
+            )
         if self._obstacles and self._dropped_messages and not self.request.context_tokens:
             await self._obstacles.require_whole_context(steps.usable_tokens + 1)
         self.warnings += await steps.explain_cache_miss(tokenised)

@@ -28,7 +28,7 @@ from meshinfer.api.prompting.cache_misses import LEAST_LOST_TOKENS, RecentPrompt
 from meshinfer.api.prompting.conversation_dates import ConversationDates
 from meshinfer.api.prompting.next_turn import NextTurn, has_next_turn
 from meshinfer.api.prompting.prompts import LaidOutImages, Prompt, tokenised_prompts
-from meshinfer.api.prompting.truncation import can_drop_turns, prompt_budget
+from meshinfer.api.prompting.truncation import Truncation, dropping_order, earlier_documents, prompt_budget
 from meshinfer.base.errors import ErrorFacts
 from meshinfer.base.ids import SessionId, digest_hex
 from meshinfer.base.units import format_list
@@ -120,6 +120,9 @@ class Preparation:
     model: TextSide
     seed: int
     usable_tokens: int
+    whole_tokens: int
+    """The usable context if the laptops in `absent_names` returned."""
+    absent_names: str
     chosen: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The parameters that the request or the Modelfile sets."""
 
@@ -151,6 +154,8 @@ class Preparation:
         completed = with_defaults(
             request, own, context.given, recommended_sampling(request.model_id, model.usual_sampling)
         )
+        usable_tokens = await backend.usable_context(request.model_id)
+        whole_tokens, absent_names = await backend.context_with_absent(request.model_id)
         return cls(
             backend,
             settings,
@@ -163,7 +168,9 @@ class Preparation:
             card=card,
             model=model,
             seed=random_bits(63) if completed.seed is None else completed.seed,
-            usable_tokens=await backend.usable_context(request.model_id),
+            usable_tokens=usable_tokens,
+            whole_tokens=max(usable_tokens, whole_tokens),
+            absent_names=format_list(absent_names),
             chosen={**own.options, **context.given},
         )
 
@@ -221,14 +228,27 @@ class Preparation:
 
     def _prompts(self, turn: GenerationInput) -> tuple[Prompt, ...]:
         """Tokenise `turn`, which is this request or its predicted next turn, under this request's length limits."""
-        request, usable = self.request, self.usable_tokens
-        # Without `num_ctx`, the conversation may grow to the whole usable context.
-        window = _reserved_tokens(request, self.settings) if request.context_tokens else usable
-        budget = prompt_budget(usable, window, request.max_new_tokens) if request.truncates else None
-        most_tokens = MOST_COUNTED_TOKENS if request.only_counted else usable - 1
+        request, truncation, context = self.request, None, self.usable_tokens
+        if request.truncates:
+            # Count the absent laptops, so that their loss drops no turn. `check` then names them.
+            context = self.whole_tokens
+            # Without `num_ctx`, the conversation may grow to the whole context.
+            window = min(_reserved_tokens(request, self.settings), context) if request.context_tokens else context
+            budget = prompt_budget(context, window, request.max_new_tokens)
+            truncation = Truncation(budget, window - 1, request.keeps_documents)
+        most_tokens = MOST_COUNTED_TOKENS if request.only_counted else context - 1
         salt = self.client_key_id if self.context.stores_cache else None
         vocab_size = self.card.vocab_size
-        return tokenised_prompts(turn, self.model, vocab_size, self.seed, most_tokens, budget, self.images, salt)
+        return tokenised_prompts(turn, self.model, vocab_size, self.seed, most_tokens, truncation, self.images, salt)
+
+    def dropped_examples(self, prompt: Prompt) -> int:
+        """How many of the prompt's dropped messages are the model's examples, which the client did not send."""
+        if not (self.example_count and prompt.dropped_messages):
+            return 0
+        messages = self.request.messages
+        dropped = dropping_order(messages, keeps_documents=self.request.keeps_documents)[: prompt.dropped_messages]
+        spoken = [index for index, each in enumerate(messages) if each["role"] not in ("system", "developer")]
+        return len({*dropped} & {*spoken[: self.example_count]})
 
     def check(self, prompts: Sequence[Prompt]) -> None:
         """Raises BadParameter if the request exceeds the model's context or vocabulary."""
@@ -251,17 +271,19 @@ class Preparation:
 
     def _too_long(self, tokens: int, *, is_estimate: bool = False) -> ContextExceeded:
         request, card, usable = self.request, self.card, self.usable_tokens
-        reports = (each for each in self.backend.interruptions() if each.model_id == request.model_id)
-        names = [node.name for each in reports for node in each.nodes if node.state != "back"]
-        away = format_list(names or (each.name for each in self.backend.members() if card.model_id in each.model_ids))
         what = f"the prompt has {'about ' * is_estimate}{tokens} tokens, and the context of {card.model_id} is {usable}"
+        do = f"shorten it{' or send fewer images' if card.vision and any(sources_in(request.messages)) else ''}"
         remedy = _more_context(card, tokens)
         facts: ErrorFacts = {"reason": "context_memory" if remedy else ""}
-        if away and remedy:
+        if tokens < self.whole_tokens:
+            away = self.absent_names
             what, remedy = f"{what} without {away}", f", or bring {away} back"
             facts = {"reason": "node_away", "node": away}
-        do = f"shorten it{' or send fewer images' if card.vision and any(sources_in(request.messages)) else ''}{remedy}"
-        if request.may_truncate and not request.truncates and can_drop_turns(request.messages):
+        elif request.keeps_documents and earlier_documents(request.messages):
+            what, do = f"with this chat's earlier documents, {what}", "start a new chat"
+            facts = {"reason": "documents"}
+        do += remedy
+        if request.may_truncate and not request.truncates and dropping_order(request.messages, keeps_documents=False):
             do += f". To drop the oldest turns instead, {setting_remedy('truncate_chats', 'true')}"
         return ContextExceeded(prompt_param(request), what, do=do, prompt_tokens=(tokens, usable - 1), **facts)
 

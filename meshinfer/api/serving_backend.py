@@ -182,6 +182,9 @@ class ServingBackend:
     async def usable_context(self, model_id: ModelId) -> int:
         return await self._serving.planner_client.growth.usable_context(model_id, await self.model_card(model_id))
 
+    async def context_with_absent(self, model_id: ModelId) -> tuple[int, list[str]]:
+        return await self._serving.planner_client.growth.context_with_absent(await self.model_card(model_id))
+
     async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
         known = self.topology().by_id.keys() | self._waits.absences().absent.keys()
         members = self.roster.roster.members if self.roster else ()

@@ -227,6 +227,10 @@ class FakeBackend:
         card = await self.model_card(model_id)
         return self.context_tokens or card.max_context_tokens
 
+    async def context_with_absent(self, model_id: ModelId) -> tuple[int, list[str]]:
+        del model_id
+        return 0, []
+
     async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
         del model_id, tokens
         return None

@@ -23,6 +23,7 @@ from meshinfer.api.errors import BadParameter, drop_tracebacks
 from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.api.http.key_turns import KeyTurns
 from meshinfer.api.images.parts import (
+    LIMIT,
     Content,
     DocumentSource,
     ImageSource,
@@ -68,6 +69,8 @@ class DocumentRequest:
     account: RequestAccount = NO_ACCOUNT
     pages: str = ""
     """The selected pages, slides or sheets, such as `1-5,8`. Empty for all."""
+    may_omit: bool = False
+    """Whether earlier documents may become placeholders if later ones use up the limits for a request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,8 +164,8 @@ class DocumentReader:
         """Return the messages with each document's content in its place, and append the notices to `warnings`.
 
         Raises:
-            BadParameter: a document of the current question is unreadable, or exceeds the limits for a request's
-                documents. An earlier one becomes a placeholder.
+            BadParameter: a stored file is missing, the documents exceed the limits for a request, or one of the
+                current question is unreadable. An earlier unreadable one becomes a placeholder.
         """
         required = {part.param for part in question_parts(messages)}
         contents: dict[int, Content] = {}
@@ -181,7 +184,9 @@ class DocumentReader:
             except (BadInput, NotFound) as error:
                 if isinstance(source, ImageSource):  # it stays one image, and is refused as such
                     continue
-                if source.param in required:
+                # A missing file may be on an absent laptop, and the model has read it in the earlier turns.
+                is_lost = isinstance(error, NotFound) or (error.reason == LIMIT and not request.may_omit)
+                if source.param in required or is_lost:
                     raise BadParameter(source.param, error.what, expected=error.expected, do=error.do) from None
                 refusal = BadParameter(source.param, f"{error.what} (at '{source.param}')")
                 contents[id(source)] = (UnreadablePart("a document", refusal),)
@@ -268,7 +273,7 @@ def _content(attached: _Attached, source: DocumentSource | ImageSource) -> Conte
 
 
 def _beyond(what: str) -> BadInput:
-    return BadInput(what, do="send fewer or shorter documents")
+    return BadInput(what, do="send fewer or shorter documents", reason=LIMIT)
 
 
 def _size_bytes(document: Document) -> int:

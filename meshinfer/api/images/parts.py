@@ -32,6 +32,9 @@ _FILE_TYPES = ("file", "input_file")
 UNREADABLE = "[an image, which you cannot read]"
 """The text that the model receives in place of an image that it cannot read."""
 
+LIMIT = "attachment_limit"
+"""The `reason` of an error if the images or documents together exceed a limit for one request."""
+
 _URL = re.compile(r"\s{0,16}[a-z][a-z0-9+.-]{0,16}://", re.IGNORECASE)
 _ATTACHMENT_FIELDS = ("images", "image", "image_url", "audio", "audios", "videos")
 

@@ -17,7 +17,7 @@ import trio
 from meshinfer.api.errors import BadParameter, UnsupportedParameter, setting_remedy
 from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.api.http.key_turns import KeyTurns
-from meshinfer.api.images.parts import ImageSource, left_out
+from meshinfer.api.images.parts import LIMIT, ImageSource, left_out
 from meshinfer.api.images.process import ImageProcess
 from meshinfer.base.errors import BadInput
 from meshinfer.base.long_text import pieces_of
@@ -60,25 +60,28 @@ class ImageReader:
         required: Collection[str] | None = None,
         warn: Callable[[str], None] = lambda _: None,
         account: RequestAccount = NO_ACCOUNT,
+        *,
+        may_omit: bool = True,
     ) -> list[Image | None]:
         """Decode the image of each source.
 
-        An optional image becomes None if it is unusable, or if newer images use up the limits.
+        An optional image becomes None if it is unusable.
 
         Args:
             sources: the request's images, oldest first.
             required: the `ImageSource.param` of each required image. By default, all outside tool results.
             warn: called with a warning for each image that is left out.
             account: names the client's key, and is charged for the decoded images.
+            may_omit: whether an optional image also becomes None if newer images use up the limits.
 
         Raises:
-            BadParameter: a required image is unusable or exceeds a limit. The error names the image.
+            BadParameter: a required image is unusable, or the images exceed a limit. The error names the image.
         """
         if required is None:
             required = {source.param for source in sources if not source.in_result}
         needed = {index: source for index, source in enumerate(sources) if source.param in required}
-        if len(needed) > MAX_IMAGES:
-            what, param = f"the request has {len(sources)} images", [*needed.values()][MAX_IMAGES].param
+        if excess := [*(needed.values() if may_omit else sources)][MAX_IMAGES:]:
+            what, param = f"the request has {len(sources)} images", excess[0].param
             raise BadParameter(param, what, expected=f"at most {MAX_IMAGES}", do="remove the oldest")
         for source in needed.values():
             self._check(source)
@@ -93,7 +96,7 @@ class ImageReader:
                 image = await self._read(source, digest, account)
                 if _size_bytes([*distinct.values(), image]) > MAX_REQUEST_BYTES:
                     what = f"the decoded images have more than {format_bytes(MAX_REQUEST_BYTES)}"
-                    raise BadParameter(source.param, what, do="send fewer or smaller images")
+                    raise BadParameter(source.param, what, do="send fewer or smaller images", reason=LIMIT)
                 account.charge(len(image.data))
                 distinct[digest] = image
             images[index] = distinct[digest]
@@ -108,6 +111,8 @@ class ImageReader:
                 self._check(sources[index])
                 await add(index)
             except BadParameter as error:
+                if error.reason == LIMIT and not may_omit:
+                    raise
                 warn(left_out(sources[index].param, str(error)))
         return [images.get(index) for index in range(len(sources))]
 

@@ -156,8 +156,11 @@ class ChatBody(OpenAiBody):
     enable_thinking: bool | None = None
     chat_template_kwargs: Annotated[dict[str, Any], Field(max_length=64)] | None = None
     """Variables for the chat template. They replace those that follow from `enable_thinking` and `reasoning_effort`."""
-    truncation: Literal["auto", "disabled"] = "disabled"
-    """`auto` drops the oldest turns of a conversation that does not fit. The response has `dropped_messages`."""
+    truncation: Literal["auto", "keep_documents", "disabled"] = "disabled"
+    """`auto` drops the oldest turns of a conversation that does not fit. The response has `dropped_messages`.
+
+    `keep_documents` does the same, but drops no document or image. If those do not fit, the request is refused.
+    """
     background: bool = False
     """Go on if the connection or this node is lost. GET /v1/chat/completions/{id} resumes the stream at any node."""
 
@@ -247,7 +250,8 @@ def to_ask(body: ChatBody) -> GenerationInput:
         max_new_tokens=positive_limit(body.token_limit),
         tools=_tools(body),
         streams_calls=body.stream,
-        truncates=body.truncation == "auto",
+        truncates=body.truncation != "disabled",
+        keeps_documents=body.truncation == "keep_documents",
         may_truncate="truncation" not in body.model_fields_set,
         warnings=tuple(warnings),
         is_detached=body.background,
@@ -294,7 +298,7 @@ class ChatDialect(OpenAiDialect):
         """Number of tool calls started so far, by choice index."""
         self._choices = body.n
         self._has_begun = False
-        self._truncates = body.truncation == "auto"
+        self._truncates = body.truncation != "disabled"
 
     # --- streamed -------------------------------------------------------------------------------
 

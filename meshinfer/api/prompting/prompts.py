@@ -11,7 +11,7 @@ from meshinfer.api.dialect import ExactPrompt, GenerationInput
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.images.parts import ImageSource, with_parts
 from meshinfer.api.parameters.structured_output import grammar_for
-from meshinfer.api.prompting.truncation import Messages, fit_conversation
+from meshinfer.api.prompting.truncation import Messages, Truncation, fit_conversation
 from meshinfer.base.long_text import join_in_steps
 from meshinfer.text.interface import KEEPS_REASONING, TextSide
 from meshinfer.wire.images import IMAGE_MARK, Image, ImageLayout, PromptImage, place_image
@@ -45,13 +45,13 @@ def tokenised_prompts(
     vocab_size: int,
     seed: int,
     most_tokens: int,
-    budget_tokens: int | None = None,
+    truncation: Truncation | None = None,
     images: LaidOutImages = (),
     cache_salt: str | None = None,
 ) -> tuple[Prompt, ...]:
     """Tokenize the request's prompts and build their grammars. Call this in a thread: it can take seconds.
 
-    The result has at least one prompt. The oldest turns of a conversation that exceeds `budget_tokens` are dropped. For
+    The result has at least one prompt. With `truncation`, a long conversation loses its oldest turns. For
     `cache_salt`, see `TextSide.render_chat`.
 
     Raises:
@@ -96,10 +96,10 @@ def tokenised_prompts(
         )
 
     messages = _with_image_parts(request.messages, images) if images else request.messages
-    if budget_tokens is None:
+    if truncation is None:
         token_ids, dropped = render(messages), 0
     else:
-        token_ids, dropped = fit_conversation(messages, render, budget_tokens)
+        token_ids, dropped = fit_conversation(messages, render, truncation)
     prompt = Prompt(token_ids, dropped_messages=dropped, images=placed.get(len(messages) - dropped, ()))
     return (_finished(prompt, request, model, is_chat=is_chat),)
 

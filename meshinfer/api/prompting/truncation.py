@@ -4,6 +4,8 @@ System messages and the last user message are always kept. A coding agent's task
 consists of the user messages that started the current series of tool calls. It is not always the last user message,
 because clients insert others, such as a tool's screenshot.
 
+The terminal and the page also keep a chat's documents. If those do not fit, the prompt stays too long and is refused.
+
 The cut, where the retained history begins, normally falls before a user message. After the task it may also fall before
 an assistant message, so that a long series of tool calls can continue. A tool call is never separated from its results.
 
@@ -17,10 +19,12 @@ import math
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cache
 from itertools import accumulate
 from typing import Any
 
+from meshinfer.documents.document import holds_document
 from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer.text.tool_calls.pairing import calls_of_results
 
@@ -49,6 +53,17 @@ applies, and must survive truncation.
 """
 
 
+@dataclass(frozen=True, slots=True)
+class Truncation:
+    """How far a conversation is shortened."""
+
+    budget_tokens: int
+    """The prompt length that leaves room for the response."""
+    limit_tokens: int
+    """The longest possible prompt. A long message stays up to this length, although the response then has less room."""
+    keeps_documents: bool = False
+
+
 def prompt_budget(usable_tokens: int, window_tokens: int, max_new_tokens: int | None) -> int:
     """Return the prompt length above which old turns are dropped.
 
@@ -63,22 +78,28 @@ def without_oldest(messages: Messages, count: int) -> Messages:
     return _without(messages, _plan(messages)[0][:count])
 
 
-def can_drop_turns(messages: Messages) -> bool:
-    """Whether the conversation has any message that truncation may drop."""
-    return bool(_plan(messages)[0])
+def dropping_order(messages: Messages, *, keeps_documents: bool) -> list[int]:
+    """The indices of the messages that truncation may drop, in its order."""
+    return _plan(messages, keeps_documents)[0]
+
+
+def earlier_documents(messages: Messages) -> list[int]:
+    """The indices of the user's messages with a document or an image, before the last user message."""
+    users = [index for index, message in enumerate(messages) if message["role"] == "user"]
+    return [index for index in users[:-1] if holds_document(messages[index]["content"])]
 
 
 def fit_conversation(
-    messages: Messages, render: Callable[[Messages], tuple[int, ...]], budget_tokens: int
+    messages: Messages, render: Callable[[Messages], tuple[int, ...]], truncation: Truncation
 ) -> tuple[tuple[int, ...], int]:
     """Truncate a conversation to the budget, and return its token ids and the number of dropped messages.
 
-    The result exceeds `budget_tokens` only if dropping more would not make it fit.
+    The result exceeds the limit only if dropping more would not make it fit.
 
     Raises:
         PromptTooLong: `render` raises it even for the messages that always stay.
     """
-    order, cuts = _plan(messages)
+    order, cuts = _plan(messages, truncation.keeps_documents)
 
     @cache
     def rendered(count: int) -> tuple[int, ...]:
@@ -91,24 +112,27 @@ def fit_conversation(
         except PromptTooLong:
             return math.inf
 
-    if tokens(0) <= budget_tokens:
+    if tokens(0) <= truncation.budget_tokens:
         return rendered(0), 0
+    most, limit = cuts[-1], truncation.limit_tokens
+    if tokens(most) > limit:  # drop the messages of the last resort too, if that helps
+        counts = range(most, len(order) + 1)
+        best = _first_fitting(counts, lambda count: tokens(count) <= limit) if tokens(len(order)) <= limit else most
+        return rendered(best), best
+    # If the messages that stay nearly fill the context, the history and the response share the rest.
+    budget = max(truncation.budget_tokens, int(tokens(most) + limit) // 2)
     sizes = [0, *accumulate(_size_bytes(messages[index]) for index in order)]
-    best = most = cuts[-1]
-
-    def fits(count: int) -> bool:
-        return tokens(count) <= budget_tokens
-
-    if fits(most):
-        # Try coarse truncation steps first. At about four bytes per token, the first step size is a quarter of the
-        # budget. Use finer steps if the result fills less than half of the space available for history. That happens
-        # with a long system prompt or with short tokens.
-        for step_bytes in (budget_tokens, budget_tokens // 4 + 1, 1):
-            best = _first_fitting([*_steps(cuts, sizes, step_bytes), most], fits)
-            if 2 * tokens(best) >= budget_tokens + tokens(most):
-                break
-    elif fits(len(order)):  # the coding agent's task is too long, so drop its messages too
-        best = _first_fitting(range(most + 1, len(order) + 1), fits)
+    # Try coarse truncation steps first. At about four bytes per token, the first step size is a quarter of the budget.
+    # Use finer steps if the result fills less than half of the space available for history. That happens with a long
+    # system prompt or with short tokens.
+    best = most
+    for step_bytes in (budget, budget // 4 + 1, 1):
+        best = _first_fitting([*_steps(cuts, sizes, step_bytes), most], lambda count: tokens(count) <= budget)
+        if best == 0 or 2 * tokens(best) >= budget + tokens(most):
+            return rendered(best), best
+    # The last dropped turn took most of the space, so it is probably a document. It stays while it fits at all.
+    before = cuts[cuts.index(best) - 1]
+    best = before if tokens(before) <= limit else best
     return rendered(best), best
 
 
@@ -117,11 +141,11 @@ def _without(messages: Messages, indices: Sequence[int]) -> Messages:
     return [message for index, message in enumerate(messages) if index not in dropped]
 
 
-def _plan(messages: Messages) -> tuple[list[int], list[int]]:
+def _plan(messages: Messages, keeps_documents: bool = False) -> tuple[list[int], list[int]]:
     """Return the message indices in dropping order, and the valid cuts in ascending order.
 
-    A cut is a number of messages to drop. The messages of a coding agent's task come after the last cut, so they are
-    dropped only as a last resort.
+    A cut is a number of messages to drop. The messages of a coding agent's task, and the responses to kept documents,
+    come after the last cut, so they are dropped only as a last resort.
     """
     users = [index for index, message in enumerate(messages) if message["role"] == "user"]
     last_user = users[-1] if users else -1
@@ -130,7 +154,14 @@ def _plan(messages: Messages) -> tuple[list[int], list[int]]:
     kept = (
         [*_remarks(messages, [index for index in users if index > start and index not in task]), *task] if task else []
     )
-    staying = {last_user, *kept}
+    documents = set(earlier_documents(messages) if keeps_documents else ())
+    # Without its response, the model would answer a document's question again.
+    responses = [at + 1 for at in sorted(documents) if messages[at + 1]["role"] == "assistant"]
+    kept = [
+        *(at for at in responses if not messages[at].get("tool_calls")),
+        *(at for at in kept if at not in documents),
+    ]
+    staying = {last_user, *kept, *documents}
     others = [at for at, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES and at not in staying]
     # A difference array for the positions between a tool call and its result, where no cut may fall.
     spans = Counter[int]()

@@ -13,6 +13,7 @@ from meshinfer.cli.agent_client import post
 from meshinfer.cli.conversation.attachments import STANDARD_INPUT, AttachedFile, has_vision
 from meshinfer.cli.conversation.streaming import Dials, Message
 from meshinfer.documents.beginnings import beginnings
+from meshinfer.documents.document import holds_document
 
 _RESPONSE_TOKENS = 2048
 """Tokens that the suggested page range leaves free for the response, but at most a quarter of the context."""
@@ -32,20 +33,21 @@ def advising_pages(
         # The client has no subclass for the "too long" error, so it arrives as a plain MeshinferError.
         if type(error) is MeshinferError and attachments:
             with suppress(MeshinferError):
-                refusal = _refusal(dials, messages, attachments, option, error.do)
+                refusal = _refusal(dials, messages, attachments, option, error)
         raise refusal or error from None
 
 
 def _refusal(
-    dials: Dials, messages: Sequence[Message], attachments: Sequence[AttachedFile], option: str, remedy: str
+    dials: Dials, messages: Sequence[Message], attachments: Sequence[AttachedFile], option: str, error: MeshinferError
 ) -> BadInput | None:
-    sees = has_vision(dials)
+    sees, remedy = has_vision(dials), error.do
     documents = [(each, each.read(has_vision=sees)) for each in attachments if not each.is_image]
     if not documents:
         return None
     attached, document = max(documents, key=lambda each: len(each[1].text) + 4 * _IMAGE_TOKENS * len(each[1].pictures))
-    # Count only the system messages and the last message, because older turns are dropped to make room.
-    sent = [*(each for each in messages[:-1] if each["role"] == "system"), messages[-1]]
+    # Count only the messages that truncation keeps.
+    documents_sent = (each for each in messages[:-1] if each["role"] == "user" and holds_document(each["content"]))
+    sent = [*(each for each in messages[:-1] if each["role"] == "system"), *documents_sent, messages[-1]]
     parts = [part for each in sent for part in _parts(each["content"])]
     whole = _counted(dials, "\n\n".join(part["text"] for part in parts if "text" in part))
     total, context = whole["count"] + _IMAGE_TOKENS * sum("text" not in part for part in parts), whole["max_model_len"]
@@ -59,7 +61,8 @@ def _refusal(
 
     room = context - min(_RESPONSE_TOKENS, context // 4) - (total - tokens_of(len(labels), len(document.text)))
     count = bisect_right(shorter, room, key=lambda each: tokens_of(each.sections, each.characters))
-    what = f"the message has about {total:,} tokens, and the context of {dials.model} is {context:,}"
+    subject = "the message, with the chat's earlier documents," if error.reason == "documents" else "the message"
+    what = f"{subject} has about {total:,} tokens, and the context of {dials.model} is {context:,}"
     if not count:
         kind = labels[0].partition(" ")[0]
         do = f"choose another {kind} with {option}, or {remedy or 'shorten it'}"

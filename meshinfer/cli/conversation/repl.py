@@ -181,7 +181,9 @@ class Conversation:
                 self._ask(text, pastes)
         except MeshinferError as error:
             show_error(error, self._home, verbose=self._verbose, offers_verbose=True)
-            if not found:
+            if error.reason == "documents":
+                _say("Up recalls your message. /clear starts a new chat.")
+            elif not found:
                 _say(f"Up recalls your message.{' /clear removes the files of --file.' if self._waiting else ''}")
         return True
 

@@ -23,7 +23,7 @@ from meshinfer.cli.agent_client import events_in, get, given, instances_of, open
 from meshinfer.cli.agents.agent_lookup import model_defaults, own_parameters, weights_of
 from meshinfer.cli.agents.instances import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
 from meshinfer.cli.output.progress import loading_text, waiting_text
-from meshinfer.cli.output.terminal import Steps, err, out, printable
+from meshinfer.cli.output.terminal import Steps, err, out, printable, warn
 from meshinfer.cli.output.word_wrap import StreamWrapper
 from meshinfer.system.terminal import is_terminal
 
@@ -157,7 +157,9 @@ class Dials:
     """
 
     def body(self, messages: list[Message]) -> dict[str, Any]:
-        return self._body({"messages": messages, "max_completion_tokens": self.max_tokens, "truncation": "auto"})
+        return self._body(
+            {"messages": messages, "max_completion_tokens": self.max_tokens, "truncation": "keep_documents"}
+        )
 
     def body_to_continue(self, messages: list[Message]) -> dict[str, Any]:
         """The request body for `/v1/completions`. The prompt is any system prompt followed by the last message."""
@@ -253,6 +255,10 @@ class Page:
     def tell(self, notice: str) -> None:
         self.break_line()
         err.print(printable(notice), style="dim", soft_wrap=True)
+
+    def warn(self, warning: str) -> None:
+        self.break_line()
+        warn(warning)
 
     def break_line(self) -> None:
         if self._reasoning:
@@ -352,9 +358,9 @@ def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) ->
         ):
             if dropped := chunk.get("dropped_messages"):
                 answer.dropped_messages = dropped
-                page.tell(_dropped_text(dropped))
+                page.warn(_dropped_text(dropped))
             for warning in chunk.get("warnings", ()):
-                page.tell(printable(f"Warning: {warning}"))
+                page.warn(f"Warning: {warning}")
             text, reasoning = answer.add_chunk(chunk)
             if text or reasoning:
                 stop_showing()
@@ -373,7 +379,7 @@ def _wait_notice(names: str) -> str:
 
 def _dropped_text(count: int) -> str:
     oldest = "the oldest message was" if count == 1 else f"the oldest {count} messages were"
-    return f"The conversation is longer than the context: {oldest} dropped."
+    return f"The conversation is longer than the context: {oldest} dropped. Documents and images stay."
 
 
 @contextmanager

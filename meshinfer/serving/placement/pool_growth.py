@@ -49,6 +49,7 @@ from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
 from meshinfer.serving.placement.leasing import refusal_error
 from meshinfer.serving.placement.planner_service import PlannerService
+from meshinfer.serving.placement.waiting import MOST_AWAITED
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
@@ -77,10 +78,10 @@ class PoolGrowth:
         self._planner = planner
         self._eviction = eviction
         self._growing = Locks[ModelId]()
-        self._longest: dict[tuple[ModelId, bool], tuple[Hashable, int]] = {}
+        self._longest: dict[tuple[ModelId, int], tuple[Hashable, int]] = {}
         """Caches the inputs and result of `_longest_beside`.
 
-        The key is the model and whether absent nodes were included.
+        The key is the model and the number of absent nodes that were included.
         """
 
     async def usable_context(self, model_id: ModelId, card: ModelCard | None = None) -> int:
@@ -111,6 +112,14 @@ class PoolGrowth:
         in_memory = await self._longest_beside(self._this_node.pinned() - {model_id}, card, ())
         on_disk = await self._disks.longest_tokens(model_id) if in_memory < limit else 0
         return min(max(in_memory, on_disk, *pools), limit)
+
+    async def context_with_absent(self, card: ModelCard) -> tuple[int, list[str]]:
+        """Return the usable context if the absent nodes returned, and their names. 0 if none is absent."""
+        absent = [*self._planner.node_waits.absences().absent.values()]
+        if not (absent := [each for each in absent if engines_on(each.card.emptied, card)][-MOST_AWAITED:]):
+            return 0, []
+        longest = await self._longest_beside(self._this_node.pinned() - {card.model_id}, card, absent)
+        return min(longest, context_limit(card)), sorted(each.card.name for each in absent)
 
     async def obstacle(self, card: ModelCard, tokens: int, unseen: Collection[str] = ()) -> NoRoom | None:
         """The error that says why a conversation of `tokens` does not fit now, or None if it never can on these nodes.
@@ -197,13 +206,13 @@ class PoolGrowth:
         ]
         disks = [(each.disk_free_bytes, each.parts) for each in nodes if has_small_disk(each, card)]
         key = (card.digest, kv_format, constraints, disks, *((each.node_id, free_for(each, card)) for each in nodes))
-        known_for, longest = self._longest.get((card.model_id, bool(returned)), ((), 0))
+        known_for, longest = self._longest.get((card.model_id, len(returned)), ((), 0))
         if known_for != key:
             chunk_tokens = node.settings.prefill_chunk_tokens
             longest: int = await node.in_thread(
                 partial(longest_context, card, nodes, chunk_tokens, kv_format, constraints)
             )
-            self._longest[card.model_id, bool(returned)] = key, longest
+            self._longest[card.model_id, len(returned)] = key, longest
         return longest
 
     async def grow(

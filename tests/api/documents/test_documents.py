@@ -53,8 +53,8 @@ def prompt(server: Server) -> str:
     return tiny_tokenizer().decode([each for each in server.backend.requests[-1].prompt_ids if each < FIRST_IMAGE_ID])
 
 
-async def chat(server: Server, *messages: Any) -> Any:
-    return await server.http("POST", "/v1/chat/completions", json={"model": MODEL, "messages": messages})
+async def chat(server: Server, *messages: Any, **more: Any) -> Any:
+    return await server.http("POST", "/v1/chat/completions", json={"model": MODEL, "messages": messages, **more})
 
 
 async def test_all_protocols_give_the_same_prompt(tmp_path: Path):
@@ -145,7 +145,9 @@ async def test_the_documents_of_a_request_are_limited_together(
     monkeypatch.setattr(reader, limit, value)
     questions = [question(pdf(at(50, 700, f"The rent is {rent}."))) for rent in range(950, 956)]
     async with running(tmp_path) as server:
-        response = await chat(server, *questions)
+        assert cause in (await chat(server, *questions)).json()["error"]["message"]
+        reads.clear()
+        response = await chat(server, *questions, truncation="auto")
         assert cause in response.headers["x-meshinfer-warning"]
         assert [f"is {rent}." in prompt(server) for rent in range(950, 956)] == [False] * 4 + [True] * 2
         assert len(reads) <= 3, "documents beyond the limit are not read"

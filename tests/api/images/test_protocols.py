@@ -276,13 +276,17 @@ async def test_a_damaged_image_of_an_earlier_turn_becomes_a_note(tmp_path: Path)
         assert "[an image, which you cannot read][2]" in _prompt(server)
 
 
-async def test_a_stored_chain_outlives_the_memory_for_its_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+async def test_a_stored_chain_loses_images_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     memory = StoredResponses(image_limit_bytes=len(data_url(128)) + 1)
     monkeypatch.setattr("meshinfer.api.inference.StoredResponses", lambda _: memory)
     async with seeing(tmp_path) as server:
         last = None
         for part in (_input(1), _input(2), _text("and?")):
-            last = (await _post(server, "/v1/responses", input=[_user(part)], previous_response_id=last))["id"]
+            fields = {"input": [_user(part)], "previous_response_id": last}
+            if part == _input(2):
+                refused = await server.http("POST", "/v1/responses", json={"model": MODEL, **fields})
+                assert "truncation: auto" in refused.json()["error"]["remedy"]
+            last = (await _post(server, "/v1/responses", **fields, truncation="auto"))["id"]
         assert 0 < _prompt(server).index("[an image, which you cannot read]") < _prompt(server).index("[2]")
 
 

@@ -23,9 +23,6 @@ UNREADABLE = [
     (CHAT, _user("input_audio", input_audio=BASE64)),
     (CHAT, _user("fïle\n", file={"file_id": "f"})),
     (RESPONSES, _user("input_image", image_url="aGk=")),
-    (RESPONSES, _user("input_image", file_id="f")),
-    (RESPONSES, _user("input_file", file_id="f")),
-    (RESPONSES, {"type": "item_reference", "id": "msg_before_a_restart"}),
     (MESSAGES, _user("image", source=BASE64)),
     (MESSAGES, _user("document", source={**BASE64, "data": "AAECAwAAAAE="})),
     (MESSAGES, {"role": "assistant", "content": [{"type": "server_tool_use"}]}),
@@ -51,6 +48,14 @@ async def test_only_the_question_must_be_readable(tmp_path: Path):
                 assert ('"warnings"' in response.text) == (path == CHAT)
                 assert "which you cannot read" in tiny_tokenizer().decode(list(server.backend.requests[-1].prompt_ids))
         assert WARNING not in (await _ask(server, CHAT, [QUESTION])).headers
+
+
+async def test_what_the_mesh_has_forgotten_is_refused_in_any_turn(tmp_path: Path):
+    reference = {"type": "item_reference", "id": "msg_before_a_restart"}
+    async with running(tmp_path) as server:
+        for item in (reference, {"id": "rs_1"}, _user("input_image", file_id="f"), _user("input_file", file_id="f")):
+            response = await _ask(server, RESPONSES, [item, ANSWER, QUESTION])
+            assert (response.status_code, response.json()["error"]["param"][:7]) == (400, "input.0")
 
 
 async def test_an_agent_may_pass_on_a_file_of_a_tool_as_a_user_message(tmp_path: Path):

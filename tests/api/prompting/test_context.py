@@ -14,8 +14,10 @@ from meshinfer.api.backend import MemberEntry
 from meshinfer.api.naming import models
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.documents.document import quoted
 from tests.api.api_server import ASK, MODEL, running
 from tests.tools.backend import FakeBackend, Script
+from tests.tools.text import tiny_tokenizer
 
 NODES = ["laptop-0", "laptop-1", "laptop-2"]
 LONG = [
@@ -79,6 +81,23 @@ async def test_chat_completions_drop_turns_on_request_and_name_their_nodes(tmp_p
         chunks = events(await server.http("POST", "/v1/chat/completions", json=streamed))
     assert chunks[0]["dropped_messages"] == whole["dropped_messages"] > 700
     assert chunks[-1]["nodes"] == chunks[-2]["nodes"] == whole["nodes"] == NODES
+
+
+async def test_a_chat_keeps_its_documents_or_is_refused(tmp_path: Path):
+    lease, response = (
+        {"role": "user", "content": quoted("lease", "rent " * 50)},
+        {"role": "assistant", "content": "ok"},
+    )
+    body = {"model": MODEL, "truncation": "keep_documents"}
+    async with running(tmp_path) as server:
+        kept = await server.http("POST", "/v1/chat/completions", json=body | {"messages": [lease, response, *LONG]})
+        prompt = tiny_tokenizer().decode(list(server.backend.requests[-1].prompt_ids))
+        refused = await server.http(
+            "POST", "/v1/chat/completions", json=body | {"messages": [lease, response] * 9 + LONG}
+        )
+    assert (kept.json()["dropped_messages"] > 700, lease["content"] in prompt) == (True, True)
+    error = refused.json()["error"]
+    assert (error["code"], error["reason"]) == ("context_length_exceeded", "documents")
 
 
 async def test_responses_drop_items_on_request_and_tell_codex_in_the_stream(tmp_path: Path):

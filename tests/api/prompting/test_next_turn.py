@@ -14,6 +14,7 @@ from meshinfer.api.dialect import GenerationInput, Tools
 from meshinfer.api.parameters.request_fields import template_call
 from meshinfer.api.prompting.next_turn import NextTurn, has_next_turn
 from meshinfer.api.prompting.prompts import Prompt, tokenised_prompts
+from meshinfer.api.prompting.truncation import Truncation
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.pipeline.caching.snapshots import choose_snapshots
 from meshinfer.planning.workload import Workload
@@ -46,14 +47,15 @@ class Chat:
     """A client, and the prefix cache of a model whose KV cache goes back only to snapshots."""
 
     def __init__(self, template: str, *, returns_reasoning: bool = True, budget: int | None = None) -> None:
-        self.model, self._returns_reasoning, self._budget = text_model(template), returns_reasoning, budget
+        self.model, self._returns_reasoning = text_model(template), returns_reasoning
+        self._truncation = Truncation(budget, budget) if budget else None
         self.messages: list[dict[str, Any]] = [{"role": "system", "content": "Be brief."}]
         self.prefills = True
         self.predicted: GenerateRequest | None = None
         self._cached: set[tuple[int, ...]] = {()}
 
     def _tokenise(self, ask: GenerationInput) -> Sequence[Prompt]:
-        return tokenised_prompts(ask, self.model, self.model.vocab_size, 0, 10**6, self._budget)
+        return tokenised_prompts(ask, self.model, self.model.vocab_size, 0, 10**6, self._truncation)
 
     def _compute(self, request: GenerateRequest, generated: Sequence[int] = ()) -> int:
         ids = request.prompt_ids

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from meshinfer.api.prompting.truncation import Messages, fit_conversation, prompt_budget, without_oldest
+from meshinfer.api.prompting.truncation import Messages, Truncation, fit_conversation, prompt_budget, without_oldest
+from meshinfer.documents.document import quoted
 from meshinfer.text.tokens.encoding import PromptTooLong
 
 
@@ -24,7 +25,7 @@ def render(messages: Messages) -> tuple[int, ...]:
 
 
 def kept(messages: Messages, budget: int) -> Messages:
-    token_ids, dropped = fit_conversation(messages, render, budget)
+    token_ids, dropped = fit_conversation(messages, render, Truncation(budget, budget))
     remaining = without_oldest(messages, dropped)
     assert (token_ids, dropped) == (render(remaining), len(messages) - len(remaining))
     return remaining
@@ -46,7 +47,7 @@ def test_system_messages_and_the_latest_turns_stay(system: str):
 
 
 def test_the_cut_stays_for_several_turns():
-    cuts = [fit_conversation(chat(turns), render, 2000)[1] for turns in range(100, 300)]
+    cuts = [fit_conversation(chat(turns), render, Truncation(2000, 2285))[1] for turns in range(100, 300)]
     assert cuts == sorted(cuts)
     assert len(set(cuts)) <= len(cuts) // 10
 
@@ -73,6 +74,41 @@ def test_a_last_turn_beyond_the_budget_is_read_whole():
     assert kept(messages, 500) == [messages[0], messages[-1]]
 
 
+def sent(messages: Messages, *, keeps_documents: bool) -> list[Any]:
+    """The messages that a model with a context of 1,024 tokens gets. Each token is its message's index."""
+    numbered = [{**message, "index": index} for index, message in enumerate(messages)]
+
+    def indexes(some: Messages) -> tuple[int, ...]:
+        return tuple(message["index"] for message in some for _ in render([message]))
+
+    token_ids, _ = fit_conversation(numbered, indexes, Truncation(896, 1023, keeps_documents))
+    return [messages[index] for index in dict.fromkeys(token_ids)]
+
+
+def test_a_long_message_is_not_dropped_only_to_make_room_for_the_response():
+    messages = [said("user", "x" * 3700), said("assistant"), said("user")]
+    assert sent(messages, keeps_documents=False) == messages
+    assert sent([*messages, said("assistant", "x" * 400), said("user")], keeps_documents=False)[0] == said("user")
+
+
+@pytest.mark.parametrize("length", [40, 3600])
+@pytest.mark.parametrize("turns", [0, 1, 5, 200])
+def test_a_document_and_its_response_outlast_later_turns(length: int, turns: int):
+    turn = [said("user", quoted("lease.txt", "x" * length)), said("assistant", "750 euros")]
+    messages = [*chat(2)[:-1], *turn, *chat(turns)[1:]]
+    remaining = sent(messages, keeps_documents=True)
+    start = remaining.index(turn[0])
+    assert (remaining[start : start + 2], remaining[-1]) == (turn, messages[-1])
+    assert len(render(remaining)) < 1024
+    assert turns == 0 or messages[-2] in remaining
+
+
+def test_documents_that_do_not_fit_leave_the_prompt_too_long():
+    first, second = (said("user", quoted(name, "x" * 2400)) for name in ("a.txt", "b.txt"))
+    assert sent([first, said("assistant", "x" * 2400), said("user")], keeps_documents=True) == [first, said("user")]
+    assert len(render(sent([first, said("assistant"), second], keeps_documents=True))) > 1024
+
+
 def test_thousands_of_turns_are_rendered_once_at_most():
     lengths: list[int] = []
 
@@ -82,7 +118,7 @@ def test_thousands_of_turns_are_rendered_once_at_most():
             raise PromptTooLong(10**6, 1000)
         return render(messages)
 
-    assert 500 <= len(fit_conversation(chat(4900), refusing, 1000)[0]) <= 1000
+    assert 500 <= len(fit_conversation(chat(4900), refusing, Truncation(1000, 1000))[0]) <= 1000
     assert sum(lengths[1:]) < 1000
 
 

@@ -261,7 +261,7 @@ def test_dropped_messages_are_reported(agent: ScriptedAgent, dropped: int):
 
     result = ask(agent, "Hello")
 
-    assert agent.asked[-1][1]["truncation"] == "auto"
+    assert agent.asked[-1][1]["truncation"] == "keep_documents"
     assert ("messages were dropped" in result.stderr) == bool(dropped)
 
 

@@ -14,6 +14,7 @@ from meshinfer.api.batches.worker import BatchWorker
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.serving.absences import LONGEST_DELAY_SECONDS
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks
 from meshinfer.testing.exact_embedder import embedder_card
@@ -145,6 +146,25 @@ def test_a_response_that_an_absence_cuts_short_is_computed_again(monkeypatch: py
         assert household.last_step_at, "the row has run up to the shorter context"
         await household.boot(away)
         assert (await result(laptop, path))["usage"]["completion_tokens"] == 6
+
+    play(scenario)
+
+
+def test_a_chat_loses_no_turn_to_an_absence() -> None:
+    async def scenario(household: Household) -> None:
+        (laptop, away), model_id = household.laptops, MODELS[0].model_id
+        turns = [{"role": role, "content": "x" * 60} for _ in range(5) for role in ("user", "assistant")]
+        body = {"model": model_id, "messages": turns[:-1], "stream": False, "options": {"num_predict": 2}}
+        before = (await laptop.call("POST", "/api/chat", body)).json
+        household.crash(away)
+        await trio.sleep(LONGEST_DELAY_SECONDS + 20)
+        assert await laptop.node.serving.planner_client.growth.usable_context(model_id) < before["prompt_eval_count"]
+        for path, more in (("/api/chat", {}), ("/v1/chat/completions", {"options": None, "truncation": "auto"})):
+            refused = await laptop.call("POST", path, body | more)
+            assert (refused.status, f"bring {away.name} back" in str(refused.json)) == (400, True)
+        await household.boot(away)
+        await trio.sleep(90)
+        assert (await laptop.call("POST", "/api/chat", body)).json["prompt_eval_count"] == before["prompt_eval_count"]
 
     play(scenario)
 

@@ -28,7 +28,6 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.images.parts import (
     Content,
-    UnreadablePart,
     attachment,
     document_part,
     is_file_part,
@@ -38,7 +37,6 @@ from meshinfer.api.images.parts import (
     misplaced,
     with_notes,
 )
-from meshinfer.api.openai.responses.store import unknown_item
 from meshinfer.api.openai.responses.tools import offered_tools, shown_name
 from meshinfer.api.parameters.request_fields import parsed_arguments, template_call, text_field
 from meshinfer.api.prompting.billing_line import with_ended_line
@@ -159,8 +157,6 @@ def _message(item: Item, path: str, warnings: list[str]) -> dict[str, Any] | Non
             return {"role": role, "content": content}
         case "agent_message":
             return _from_agent(item, path, warnings)
-        case "item_reference":  # an unknown reference: the known ones have already been resolved
-            return _assistant(content=(UnreadablePart("an earlier message", unknown_item(item, path)),))
         case "reasoning":
             given = "content" if item.get("content") else "summary"
             thoughts = _content(item.get(given) or "", f"{path}.{given}", separator="\n")

@@ -42,6 +42,7 @@ from meshinfer.api.parameters.request_fields import (
 from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
+from meshinfer.base.units import format_bytes
 
 MAX_METADATA_BYTES = 16 * 1024
 """Size limit for `metadata`, which every lifecycle event repeats. OpenAI allows 16 pairs of up to 576 characters."""
@@ -172,7 +173,7 @@ class ResponsesApi:
         key_id = facts.client_key_id
         previous = self.memory.previous(parsed.previous_response_id, key_id) if parsed.previous_response_id else None
         given, outputs = items_of(parsed.input or []), dict[str, Any]()
-        new = tuple(self._resolved(item, f"input.{index}", key_id, outputs) for index, item in enumerate(given))
+        new = tuple(self.memory.referred(item, f"input.{index}", key_id, outputs) for index, item in enumerate(given))
         return self._adapt(body, parsed, previous.items if previous else (), new, facts)
 
     def adapt_again(
@@ -218,9 +219,13 @@ class ResponsesApi:
             is_detached=parsed.background,
         )
         kept, image_bytes = items, sum(len(each.data) for each in attachments_in(messages))
-        # If the conversation's images and documents exceed the limit, keep only this request's. Otherwise the store would reject the
-        # whole response.
-        if image_bytes > self.memory.image_limit_bytes:
+        # The store would reject a response whose images and documents exceed the limit.
+        if parsed.store and earlier and image_bytes > (limit := self.memory.image_limit_bytes):
+            if parsed.truncation != "auto":
+                what = f"the stored conversation's images and documents would have more than {format_bytes(limit)}"
+                raise BadParameter(
+                    "input", what, do="start a new one, or drop the earlier ones with `truncation: auto`"
+                )
             kept = (*map(without_image_data, earlier), *new)
         if compacts:
             kept = tuple(filter(_outlasts_compaction, kept))
@@ -255,16 +260,6 @@ class ResponsesApi:
         if isinstance(dialect, BackgroundDialect):
             dialect.inputs, dialect.history = history if history and kept is items else values_of(items), history
         return with_sampling(asked, parsed), dialect
-
-    def _resolved(self, item: Item, path: str, key_id: str, outputs: dict[str, Any]) -> Item:
-        """Replace an item reference with the stored item.
-
-        An unknown reference, for example after a restart, is passed on for `template_messages` to report.
-        """
-        try:
-            return self.memory.referred(item, path, key_id, outputs)
-        except BadParameter:
-            return {**item, "type": "item_reference"}
 
 
 def _updated(body: ResponsesBody, items: Sequence[Item], warnings: list[str]) -> ResponsesBody:

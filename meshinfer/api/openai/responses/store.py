@@ -48,12 +48,6 @@ class UnknownPrevious(BadParameter):
     code = "previous_response_not_found"
 
 
-def unknown_item(reference: Mapping[str, Any], path: str) -> BadParameter:
-    """The error for a reference to an item that is not stored."""
-    what = f"'{path}' refers to the item {str(reference.get('id'))[:64]!r}, which the mesh does not remember"
-    return BadParameter(path, what, do="send the item itself; clients do that with `store: false`")
-
-
 def values_of(items: Iterable[Mapping[str, Any]]) -> tuple[Value, ...]:
     """Encode each item separately, so that the turns of a conversation share them. Call this in a thread."""
     return tuple(value_of(to_json_in_steps(item)) for item in items)
@@ -170,7 +164,8 @@ class StoredResponses:
             outputs[request_id] = response_in(copy)["output"] if copy and "items" in copy.journal.values else ()
         if found := next((each for each in outputs[request_id] if each["id"] == item["id"]), None):
             return found
-        raise unknown_item(item, path)
+        what = f"'{path}' refers to the item {str(item.get('id'))[:64]!r}, which the mesh does not remember"
+        raise BadParameter(path, what, do="send the item itself; clients do that with `store: false`")
 
     def get(self, response_id: str, client_key_id: str = "") -> Mapping[str, Any]:
         """The response with this id, if this node holds it. Raises NotFound."""
