@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import AsyncGenerator, Generator, Sequence
+from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
-from pydantic import BaseModel, Field
+from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
@@ -32,6 +32,7 @@ from meshinfer.api.batches.objects import (
     batch_object,
     file_object,
 )
+from meshinfer.api.batches.paging import ListPages, PageQuery
 from meshinfer.api.batches.upload import Upload
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.http.body import read_json_object
@@ -78,10 +79,7 @@ class _BatchBody(Tolerant):
     output_expires_after: _Expiry = _Expiry()
 
 
-class _ListQuery(BaseModel):
-    after: str = ""
-    limit: Annotated[int, Field(ge=1, le=10_000)] | None = None
-    order: Literal["asc", "desc"] = "desc"
+class _ListQuery(PageQuery):
     purpose: str = ""
 
 
@@ -97,7 +95,7 @@ class BatchesApi(Endpoints):
 
     def __init__(self, backend: Backend, requests: DetachedRequests) -> None:
         self._backend, self._requests = backend, requests
-        self._files = UploadedFiles(requests)
+        self._files, self._pages = UploadedFiles(requests), ListPages()
 
     # --- files ----------------------------------------------------------------------------------
 
@@ -129,18 +127,18 @@ class BatchesApi(Endpoints):
     @route("GET", FILE, query=_ListQuery)
     async def _list_files(self, request: Request) -> Response:
         """The caller's uploaded files, and the result files of its batches."""
-        query = validated(_ListQuery, dict(request.query_params))
-        summaries = await self._requests.listed(client_key_id(request), DataRights.LISTED)
+        query, key_id = validated(_ListQuery, dict(request.query_params)), client_key_id(request)
+        summaries = await self._requests.listed(key_id, DataRights.LISTED)
         files = [
             file for each in summaries for file in self._files.listed_in(each) if query.purpose in ("", file["purpose"])
         ]
         if not _is_anthropic(request):
-            return JSONResponse(_page(files, query, 10_000))
+            return JSONResponse(self._pages.page(files, query, 10_000, key_id))
         given = request.query_params
         if ids := {each for key in ("ids", "ids[]") for listed in given.getlist(key) for each in listed.split(",")}:
             files = [file for file in files if file["id"] in ids]
         query.after = given.get("page", "").removeprefix("page_") or given.get("after_id", query.after)
-        page = _page(files, query, len(ids) or 20)
+        page = self._pages.page(files, query, len(ids) or 20, key_id, given.get("before_id", ""))
         next_page = f"page_{page['last_id']}" if page["has_more"] else None
         return JSONResponse({**page, "data": [*map(anthropic_file, page["data"])], "next_page": next_page})
 
@@ -265,7 +263,8 @@ class BatchesApi(Endpoints):
                     batches.append(batch)
         batches.sort(key=lambda each: (each["created_at"], each["id"]), reverse=True)
         ended = [each for each in batches if each["status"] not in _RUNNING][: query.max_ended]
-        return JSONResponse(_page([each for each in batches if each["status"] in _RUNNING] + ended, query, 20))
+        running = [each for each in batches if each["status"] in _RUNNING]
+        return JSONResponse(self._pages.page(running + ended, query, 20, key_id))
 
     @route("GET", BATCH + "/{batch_id}", answer=BatchObject)
     async def _show_batch(self, request: Request) -> Response:
@@ -346,15 +345,3 @@ def _deleting() -> Generator[None]:
 def _is_anthropic(request: Request) -> bool:
     """Whether the client speaks Anthropic's API. OpenAI's has the same paths, so only this header tells them apart."""
     return "anthropic-version" in request.headers
-
-
-def _page(objects: Sequence[FileObject] | Sequence[BatchObject], query: _ListQuery, usual_limit: int) -> dict[str, Any]:
-    ordered: list[Any] = sorted(
-        objects, key=lambda each: (each["created_at"], each["id"]), reverse=query.order == "desc"
-    )
-    ids = [each["id"] for each in ordered]
-    # A client that deletes what it has listed asks for the page after an object that is gone.
-    start = ids.index(query.after) + 1 if query.after in ids else 0
-    end = start + (query.limit or usual_limit)
-    ends = {"first_id": next(iter(ids[start:end]), None), "last_id": next(reversed(ids[start:end]), None)}
-    return {"object": "list", "data": ordered[start:end], **ends, "has_more": end < len(ordered)}

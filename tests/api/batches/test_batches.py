@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -310,6 +311,37 @@ async def test_any_node_lists_cancels_and_deletes_for_the_key_that_asked(tmp_pat
         )
         await others[0].http("DELETE", "/keys/own?delete_data=true")
         await nodes.cluster.until(lambda: copies(nodes) == 0)
+
+
+async def test_paging_while_deleting_yields_each_entry_once(tmp_path: Path):
+    def with_deletions(entries: Iterable[Any], delete: Callable[[str], object]) -> list[str]:
+        """List the ids, and delete every second entry, which ends a page."""
+        seen = list[str]()
+        for entry in entries:
+            seen.append(entry.id)
+            if len(seen) % 2 == 0:
+                delete(entry.id)
+        return seen
+
+    async def ids(path: str) -> list[str]:
+        return [each["id"] for each in (await server.http("GET", path)).json()["data"]]
+
+    async with running(tmp_path) as server:
+        for _ in range(5):
+            await when(server, await submit(server, lines(1)))
+        newest, second, *_ = files = await ids("/v1/files")
+        assert files == await server.anthropic(lambda it: with_deletions(it.files.list(limit=2), it.files.delete))
+        back = await server.http("GET", f"/v1/files?before_id={second}", headers={"anthropic-version": "1"})
+        assert (back.json()["last_id"], back.json()["has_more"]) == (newest, False)
+        assert files[::2][::-1] == await server.openai(
+            lambda it: with_deletions(it.files.list(limit=2, order="asc"), it.files.delete)
+        )
+        assert await ids("/v1/batches") == await server.openai(
+            lambda it: with_deletions(
+                it.batches.list(limit=2), lambda one: it.delete(f"/batches/{one}", cast_to=object)
+            )
+        )
+        assert (await server.http("GET", "/v1/files?after=file-unknown")).status_code == 400
 
 
 async def test_lists_have_pages_and_running_batches_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
