@@ -54,7 +54,7 @@ def first_card(
         node_id=node_id,
         incarnation=0,
         version=0,
-        name=name[:128].encode(errors="replace").decode(),  # a name from the shell can have invalid bytes
+        name=name[:128],
         agent_version=build_version(),
         addresses=(),
         api_url="",

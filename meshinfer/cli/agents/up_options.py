@@ -150,7 +150,7 @@ def _annotation(field: str) -> Any:
         kind = str
     elif kind is Path:
         checks = {"file_okay": False} if field.endswith("_dir") else {"exists": True, "dir_okay": False}
-    elif field.endswith(("_tokens", "_percent")):
+    elif field.endswith(("_tokens", "_percent")) or (kind is str and not spec.is_secret):
         checks = {"parser": reads(partial(parse_value, field), flag.metavar)}
     elif kind in {int, float}:
         checks = {"min": spec.minimum, "max": spec.maximum if spec.maximum < math.inf else None}

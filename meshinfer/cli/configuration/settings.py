@@ -15,7 +15,7 @@ from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
-from meshinfer.base.display import with_masked_login
+from meshinfer.base.display import printable_line, with_masked_login
 from meshinfer.base.errors import BadInput
 from meshinfer.base.pasted import bare_key, bare_value
 from meshinfer.base.units import MIB, format_bytes, parse_bytes, parse_memory, parse_time_limit, parse_tokens
@@ -156,6 +156,10 @@ def parse_value(field: str, given: object, base: Path = Path()) -> Any:
     if kind is str:
         if field in SECRETS and not text.isascii():
             raise _wrong(field, text, "ASCII characters, because clients send it in an HTTP header")
+        if (
+            field == "name"
+        ):  # `_text` lets tabs and Unicode's line separators pass, but a name stands in tables and logs
+            return printable_line(text, " ")
         if field.endswith("_host") and not re.fullmatch(r"[\w.-]+|\[?[0-9a-fA-F.]*:[0-9a-fA-F.]*:[\w:.%]*\]?", text):
             raise _wrong(field, text, "an address without a port, such as 127.0.0.1, 0.0.0.0 or ::")
         return text

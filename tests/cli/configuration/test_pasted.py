@@ -1,14 +1,17 @@
 """Keys, values and paths as people type and paste them, in flags, variables and files."""
 
+import json
 import os
 from pathlib import Path
 from typing import Any
 
 import pytest
+import typer
 from starlette.datastructures import Headers
 from typer.testing import CliRunner
 
 from meshinfer.api.security.auth import Guard
+from meshinfer.base.errors import BadInput
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.background import api_key_of
 from meshinfer.cli.agents.up_options import parse_up_options
@@ -52,6 +55,20 @@ def test_pasted_values_mean_the_same(home: Path, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("MESHINFER_HOME", form.format(home))
     assert parse_up_options([]).settings() == settings_of(None) == Settings(home=home, api_key="secret")
     assert Node(form.format("127.0.0.1:1"), form.format("secret")).api_key == "secret"
+
+
+@pytest.mark.parametrize("name", ["a\nb", "a\x1b[31m", "a\udcffb"])
+def test_a_name_is_one_printable_line_from_every_source(home: Path, name: str):
+    for words in (["--name", name], ["--set", f"name={name}"]):
+        with pytest.raises(typer.BadParameter, match="one line"):
+            parse_up_options([*words, "--home", str(home)]).settings()
+    with pytest.raises(BadInput):
+        with_file(home, f"name = {json.dumps(name)}")
+    assert (
+        parse_up_options(["--name", "a\t\u2028b"]).settings().name
+        == with_file(home, 'name = "a\t\x9bb"').name
+        == "a  b"
+    )
 
 
 def test_commands_send_the_bare_key(agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
@@ -121,9 +138,9 @@ def test_paths_start_at_the_users_home(home: Path, monkeypatch: pytest.MonkeyPat
     ],
 )
 def test_windows_paths_are_read_and_survive_an_edit(home: Path, written: str, meant: str):
-    assert with_file(home, f'models_dir = {written} # “big” disk\nname = "a\\tb”"\n').models_dir == home / meant
+    assert with_file(home, f'models_dir = {written} # “big” disk\nname = "a\\"b”"\n').models_dir == home / meant
     assert run("config", "set", "concurrency", "2").exit_code == 0
-    assert (settings_of(home).models_dir, settings_of(home).name) == (home / meant, "a\tb”")
+    assert (settings_of(home).models_dir, settings_of(home).name) == (home / meant, 'a"b”')
     assert "# “big” disk" in (home / "settings.toml").read_text(encoding="utf-8")
 
 
