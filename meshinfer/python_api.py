@@ -28,6 +28,7 @@ from meshinfer.cli.agents.model_choice import weights_to_get
 from meshinfer.cli.agents.stale_agent import update_agent
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.conversation.autostart import provide_model
+from meshinfer.cli.conversation.embedding import embeddings
 from meshinfer.cli.conversation.streaming import Answer, Dials
 from meshinfer.cli.options import api_url
 from meshinfer.config import default_home
@@ -216,24 +217,22 @@ class Node:
             raise PeerLost("the response is incomplete", do="try again")
         return Completion(answer.text, reasoning, answer.finish_reason, answer.prompt_tokens, answer.completion_tokens)
 
-    def embed(self, model: str, texts: Sequence[str]) -> list[list[float]]:
-        """A normalised vector for each text. Long texts are truncated. The model is downloaded and loaded if necessary."""
+    def embed(self, model: str, texts: Sequence[str], *, truncate: bool = False) -> list[list[float]]:
+        """A normalised vector for each text. The model is downloaded and loaded if necessary.
+
+        A text that is too long raises BadInput. With `truncate`, only its start is embedded.
+        """
         model = provide_model(model, self.url, self.api_key, self._home)
-        body = {"model": model, "input": [texts] if isinstance(texts, str) else list(texts)}
-        return self._post_and_warn("/api/embed", body)["embeddings"]
+        listed = [texts] if isinstance(texts, str) else list(texts)
+        result = embeddings(self.url, self.api_key, model, listed, truncate=truncate, option="truncate=True")
+        return _with_warnings(result)["embeddings"]
 
     def rerank(self, model: str, query: str, documents: Sequence[str]) -> list[tuple[int, float]]:
         """The index of each document and its relevance to `query`, from 0 to 1. The most relevant one comes first."""
         model = provide_model(model, self.url, self.api_key, self._home)
         body = {"model": model, "query": query, "documents": list(documents), "return_documents": False}
-        results = self._post_and_warn("/v1/rerank", body)["results"]
+        results = _with_warnings(post_and_wait(self.url, self.api_key, "/v1/rerank", body))["results"]
         return [(each["index"], each["relevance_score"]) for each in results]
-
-    def _post_and_warn(self, path: str, body: Any) -> Any:
-        result = post_and_wait(self.url, self.api_key, path, body)
-        for warning in result.get("warnings", ()):
-            warnings.warn(warning, stacklevel=3)
-        return result
 
     def _get(self, path: str, params: dict[str, Any] | None = None) -> Any:
         return get(self.url, self.api_key, path, params)
@@ -252,6 +251,12 @@ def _with_images(message: Mapping[str, Any], images: Sequence[str | Path | bytes
         **message,
         "content": [*parts, *([{"type": "text", "text": content}] if isinstance(content, str) else content)],
     }
+
+
+def _with_warnings(result: Any) -> Any:
+    for warning in result.get("warnings", ()):
+        warnings.warn(warning, stacklevel=3)
+    return result
 
 
 def start_node(home: str | Path | None = None) -> Node:

@@ -236,7 +236,12 @@ def _encode(
             if request.may_truncate:
                 do += f". To truncate such texts instead, {setting_remedy('truncate_embeddings', 'true')}"
             raise ContextExceeded(
-                request.param, what, expected=f"at most {limit}", do=do, prompt_tokens=(tokens, limit - 1)
+                request.param,
+                what,
+                expected=f"at most {limit}",
+                do=do,
+                prompt_tokens=(tokens, limit - 1),
+                reason="input_length",
             )
         if tokens > limit:
             flagged[f"truncated to {limit} tokens"].append(name)

@@ -13,8 +13,8 @@ Standard input can hold a text, a document or an image to ask about:
     while read -r line; do meshinfer chat MODEL "$line"; done < questions.txt
                                                                  not read: the file belongs to the loop
 
-Programs often start commands with a pipe that stays open and silent. So if there is a question, input must begin within
-SILENT_SECONDS. After `-` there is no time limit.
+Programs often start commands with a pipe that stays open and silent, which looks like a slow program's. So the command
+names the remedy after SILENT_SECONDS, and fails after MOST_SILENT_SECONDS. After `-` there is no time limit.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from typing import Annotated, Any
 import typer
 
 from meshinfer.base.decoding import decode_with_guess, guess_notice
-from meshinfer.base.errors import BadInput
-from meshinfer.cli.agent_client import post_and_wait
+from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.cli.agents.agent_lookup import agent_url, embedders, meant_model, model_capabilities
 from meshinfer.cli.agents.instances import engine_fields
 from meshinfer.cli.conversation.attachments import STANDARD_INPUT, AttachedFile, image_format, read_files
 from meshinfer.cli.conversation.dragged_files import files_named, named_shares
+from meshinfer.cli.conversation.embedding import embeddings
 from meshinfer.cli.conversation.long_documents import advising_pages
 from meshinfer.cli.conversation.prompt_images import refuse_missing_images, user_message
 from meshinfer.cli.conversation.streaming import (
@@ -142,8 +142,13 @@ _KeepAlive = Annotated[
         help="Unload the model after this time without requests, such as 5m. 0: after the response. -1: no limit.",
     ),
 ]
+_Truncate = Annotated[
+    bool, typer.Option("--truncate", help="For an embedding model: embed only the start of a text that is too long.")
+]
 
 SILENT_SECONDS = 10.0
+MOST_SILENT_SECONDS = 300.0
+"""Raising it makes a program that leaves an unused pipe open wait longer for the error."""
 _STDIN = "-"
 
 
@@ -186,6 +191,7 @@ def chat(
     files: _Files = None,
     pages: _Pages = "",
     sheet: _Sheet = "",
+    truncate: _Truncate = False,
 ) -> None:
     """Chat with a model that the mesh has. Unlike `run`, this starts no agent and pulls nothing."""
     options = _format_options(answer_format)
@@ -197,7 +203,7 @@ def chat(
     if (engines := engine_fields(engine, experts_on_disk)) or (context, concurrency, kv_cache) != (None, None, None):
         reserve(dials, context, concurrency, kv_cache, engines)
     if dials.model in embedders(url, api_key):
-        _embed(dials, question, attached, as_json=as_json)
+        _embed(dials, question, attached, as_json=as_json, truncate=truncate)
     else:
         _talk(dials, system, question, attached, home, as_json=as_json, verbose=verbose)
 
@@ -232,6 +238,7 @@ def run(
     files: _Files = None,
     pages: _Pages = "",
     sheet: _Sheet = "",
+    truncate: _Truncate = False,
 ) -> None:
     """Chat with a model. Starts the agent in the background if none runs, and pulls the model if the mesh lacks it."""
     from meshinfer.cli.conversation.autostart import preload, provide_agent, provide_model
@@ -240,7 +247,7 @@ def run(
     options = _format_options(answer_format)
     attached = _read_files(files, pages := _choice(sheet, pages))
     only_loads = prompt == [""] and not attached  # an empty prompt only loads the model, as in Ollama
-    if only_loads and _is_redirected():
+    if only_loads and _redirection():
         warn("An empty question only loads the model. To ask what standard input holds, write - instead.")
     question = None if only_loads else read_question(prompt or [], has_files=bool(attached), pages=pages)
     url = provide_agent(api, home, api_key)
@@ -266,7 +273,7 @@ def run(
                 preload(dials)
                 keep_loaded(dials, "/api/embed")
             else:
-                _embed(dials, question, attached, as_json=as_json)
+                _embed(dials, question, attached, as_json=as_json, truncate=truncate)
             return
         if question is None:
             preload(dials, is_optional=not only_loads)
@@ -295,7 +302,9 @@ def _format_options(answer_format: str | None) -> dict[str, Any]:
         check_schema(schema)
     except BadInput as error:
         raise typer.BadParameter(str(error), param_hint="--format") from error
-    return {"response_format": {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema}}}
+    return {
+        "response_format": {"type": "json_schema", "json_schema": {"name": "answer", "schema": schema, "strict": True}}
+    }
 
 
 def _choice(sheet: str, pages: str) -> str:
@@ -315,7 +324,9 @@ def _attachments(question: CommandInput, files: Mapping[Path, AttachedFile]) -> 
     return [*files.values(), *([question.document] if question.document else [])]
 
 
-def _embed(dials: Dials, question: CommandInput | None, files: Mapping[Path, AttachedFile], *, as_json: bool) -> None:
+def _embed(
+    dials: Dials, question: CommandInput | None, files: Mapping[Path, AttachedFile], *, as_json: bool, truncate: bool
+) -> None:
     """Print the embedding vector of the files' and the question's text, as Ollama does."""
     if "rerank" in model_capabilities(dials.url, dials.api_key).get(dials.model, ()):
         raise BadInput(f"{dials.model} is a reranker", do=f"post a query and documents to {dials.url}/v1/rerank")
@@ -329,7 +340,7 @@ def _embed(dials: Dials, question: CommandInput | None, files: Mapping[Path, Att
         attachment.show_notices(has_vision=False)
     texts = [*(each.read(has_vision=False).text.rstrip("\n") for each in attachments), question.text]
     text = "\n\n".join(filter(None, texts))
-    result = post_and_wait(dials.url, dials.api_key, "/api/embed", {"model": dials.model, "input": text})
+    result = embeddings(dials.url, dials.api_key, dials.model, text, truncate=truncate, option="--truncate")
     for warning in result.get("warnings", ()):
         warn(f"Warning: {warning}.")
     if as_json:
@@ -362,9 +373,13 @@ def _talk(
     messages.append(user_message(dials, question.typed, attachments, words, question.piped, question.image))
     with advising_pages(dials, messages, attachments, "--pages"):
         if as_json:
-            print_json(ask_model(dials, messages, Page(lambda _: None)).to_json(dials.model))
+            answer = ask_model(dials, messages, Page(lambda _: None))
+            print_json(answer.to_json(dials.model))
         else:
-            show_answer(dials, messages, terminal_page())
+            answer = show_answer(dials, messages, terminal_page())
+    if answer.has_filled_context:
+        do = "send less, or accept a shorter response with --max-tokens"
+        raise MeshinferError("the response is incomplete, because the context is full", do=do)
 
 
 def read_question(words: Sequence[str], *, has_files: bool = False, pages: str = "") -> CommandInput | None:
@@ -394,20 +409,29 @@ def read_question(words: Sequence[str], *, has_files: bool = False, pages: str =
         raise BadInput(
             "there is nothing to ask: standard input is empty", do='give a question: `meshinfer chat MODEL "…"`'
         )
-    if not piped.strip() and (reads_stdin or _is_redirected()):
+    # An empty pipe is no error, because CI runners and cron give every command one.
+    if not piped.strip() and (reads_stdin or _redirection() == stat.S_IFREG):
+        do = "check the file or the program that should supply the text" + ", or leave out -" * reads_stdin
+        raise BadInput("standard input is empty", do=do)
+    if not piped.strip() and _redirection():
         warn("Standard input is empty: asking without it.")
     return CommandInput(question, piped.rstrip("\n") if question else piped, words=tuple(asked))
 
 
-def _is_redirected() -> bool:
-    """Whether standard input is a file or a pipe."""
+def _redirection() -> int | None:
+    """`stat.S_IFREG` if standard input is a file, and `stat.S_IFIFO` if it is a pipe."""
     with suppress(OSError, ValueError, AttributeError):
-        return stat.S_IFMT(os.fstat(sys.stdin.fileno()).st_mode) in (stat.S_IFREG, stat.S_IFIFO)
-    return False
+        if (kind := stat.S_IFMT(os.fstat(sys.stdin.fileno()).st_mode)) in (stat.S_IFREG, stat.S_IFIFO):
+            return kind
+    return None
 
 
 def _brings_text() -> bool:
-    """Whether to read standard input in addition to the question: it is an unread file, or a pipe with input."""
+    """Whether to read standard input in addition to the question: it is an unread file, or a pipe.
+
+    Raises:
+        BadInput: the pipe stays silent.
+    """
     try:
         number = sys.stdin.fileno()
         kind = os.fstat(number).st_mode
@@ -417,13 +441,13 @@ def _brings_text() -> bool:
         return os.lseek(number, 0, os.SEEK_CUR) == 0
     if not (stat.S_ISFIFO(kind) or stat.S_ISSOCK(kind)):  # a terminal or /dev/null
         return False
-    ready = has_input(number, SILENT_SECONDS)
-    if not ready:
-        warn(
-            f"Standard input was silent for {SILENT_SECONDS:.0f} s: asking without it. "
-            "`meshinfer chat MODEL - QUESTION` waits for it."
-        )
-    return bool(ready)
+    if not has_input(number, SILENT_SECONDS):
+        unused = f"add `< {os.devnull}` if the question needs no piped text"
+        warn(f"Waiting for standard input; {unused}.")
+        if not has_input(number, MOST_SILENT_SECONDS - SILENT_SECONDS):
+            what = f"standard input was silent for {MOST_SILENT_SECONDS / 60:.0f} minutes"
+            raise BadInput(what, do=f"write - before the question to wait longer, or {unused}")
+    return True
 
 
 def _is_plain(content: bytes) -> bool:

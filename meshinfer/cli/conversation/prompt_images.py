@@ -32,6 +32,7 @@ _EXTENSION = re.compile(r"\.(png|jpe?g|gif|webp|hei[cf]|avif|bmp|tiff?)(?!\.?\w)
 _START = re.compile(r"""(?<![^\s'"`(:,])\S""")
 _ROOTED = re.compile(rf"""(?<![^\s'"]){ROOT}(?:\\ |[^\s'"])+$|(?<=['"]){ROOT}[^'"]+$""")
 _WORD = re.compile(r"""(?<!\w)(['"`])([^\n]{1,1024}?)\1|((?:\\ |[^\s(])+)""")
+_ONLY_NAME = "put it in backticks to send only its name"
 _MOST_WARNINGS = 3
 """Maximum warnings of each kind about file names in a message. A pasted log may name hundreds of files."""
 
@@ -83,6 +84,9 @@ def user_message(
     refuse_missing_images(dials, (name for name in missing if _stands_apart(name, text)))
     _warn_of_unsent(dials, text, [*files, *(Path(each.name) for each in attachments if each.name)], missing, shares)
     if files and not takes_images(dials):
+        if any(_is_asked_about(file.name, typed) for file in files):
+            do = f"choose one that `meshinfer models list` marks as taking images, or {_ONLY_NAME}"
+            raise BadInput(f"{dials.model} takes no images", do=do)
         warn(f"{dials.model} takes no images, so it only gets the path. `meshinfer models list` shows which do.")
         text, files = typed, []
     parts = [part for each in attachments for part in attached_parts(dials, each)]
@@ -125,10 +129,19 @@ def _stands_apart(name: str, text: str) -> bool:
     return before[-1:] in ("", ".", "?", "!", ":", "\n") and (not after or after[0].isupper())
 
 
+def _is_asked_about(name: str, text: str) -> bool:
+    """Whether a file that `text` names is probably its subject. A pasted log and a quoted command only mention files."""
+    return "\n" not in text.strip() and not any(name in quoted for quoted in text.split("`")[1::2])
+
+
 def _warn_of_unsent(
     dials: Dials, text: str, files: Sequence[Path], missing: Sequence[str], shares: Collection[str]
 ) -> None:
-    """Warn about files and URLs that a question mentions but whose content is not sent to the model."""
+    """Warn about files and URLs that a question mentions but whose content is not sent to the model.
+
+    Raises:
+        BadInput: the question is about a document that is not attached, so the model would invent its content.
+    """
     words = dict.fromkeys((found[2] or found[3]).rstrip(".,;:!?)") for found in _WORD.finditer(text))
     known = [*missing, *map(str, files)]
     names = [
@@ -149,7 +162,12 @@ def _warn_of_unsent(
             warn(f"{name} is sent as text. To ask about the image, download it first.")
         else:
             warn(f"There is no file {name}, so it is sent as text.")
-    for name in [name for name in names if name not in images and any(files_named(name, shares))][:_MOST_WARNINGS]:
+    present = [name for name in names if name not in images and any(files_named(name, shares))]
+    for name in present:
+        if Path(name).suffix.lower() in EXTENSIONS and _is_asked_about(name, text):
+            do = f"attach it with --file or by dragging it into a chat, or {_ONLY_NAME}"
+            raise BadInput(f"the question names {name}, which is not attached", do=do)
+    for name in present[:_MOST_WARNINGS]:
         warn(f"The model gets only the name of {name}. To attach the file, use --file, or drag it into a chat.")
     documents = [name for name in names if re.match(ROOT, name) and Path(name).suffix.lower() in EXTENSIONS]
     absent = [name for name in documents if name not in images and not any(files_named(name, shares))]

@@ -67,8 +67,8 @@ class Answer:
     """Whether this is a plain text completion, because the model has no chat template."""
     dropped_messages: int = 0
     """Number of oldest messages that were dropped because they did not fit into the context."""
-    has_max_tokens: bool = True
-    """Whether the request limited the response's length. If not, only the context limits it."""
+    has_filled_context: bool = False
+    """Whether the context cut the response short, and no limit that the user or the model's author chose."""
     draft_tokens: dict[str, int] = field(default_factory=dict[str, int])
     """The draft token counts that the API reports. Empty without speculative decoding."""
 
@@ -117,7 +117,7 @@ class Answer:
             source = " (MTP)" if drafts["proposed_by_mtp"] else ""
             parts.append(f"{drafts['accepted']} of {drafts['proposed']} draft tokens accepted{source}")
         if self.finish_reason == "length":
-            parts.append("cut at --max-tokens" if self.has_max_tokens else "cut at the end of the context")
+            parts.append("cut at the end of the context" if self.has_filled_context else "cut at --max-tokens")
         return " · ".join(parts)
 
     def to_json(self, model: str) -> dict[str, Any]:
@@ -287,7 +287,7 @@ def show_answer(dials: Dials, messages: list[Message], page: Page, *, with_speed
         page.break_line()  # start the error message on a new line
         raise
     page.write("\n")
-    if with_speed:
+    if with_speed or answer.has_filled_context:
         page.tell(answer.footer())
     return answer
 
@@ -348,7 +348,7 @@ def _answer_or_continuation(dials: Dials, messages: list[Message], page: Page) -
 
 
 def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) -> Answer:
-    answer = Answer(has_max_tokens=bool(body.get("max_tokens") or body.get("max_completion_tokens")))
+    answer = Answer()
     with _show_waiting(dials) as stop_showing, open_stream(dials.url, dials.api_key, "POST", path, body) as lines:
         for chunk in events_in(
             lines,
@@ -370,6 +370,10 @@ def _stream_answer(dials: Dials, path: str, body: dict[str, Any], page: Page) ->
                 page.write(text)
     if not answer.finish_reason:
         raise PeerLost("the response is incomplete", do="ask again; `meshinfer status` shows the remaining nodes")
+    if answer.finish_reason == "length":
+        limit = body.get("max_tokens") or body.get("max_completion_tokens")
+        limit = limit or own_parameters(dials.url, dials.api_key, dials.model).get("num_predict")
+        answer.has_filled_context = answer.completion_tokens != limit
     return answer
 
 

@@ -1,6 +1,7 @@
 """`meshinfer chat`: output of answers, notices and errors, and the requests that it sends."""
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,7 +9,9 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from meshinfer.base.errors import BadInput
 from meshinfer.cli.app import app
+from meshinfer.cli.commands import chat
 from meshinfer.cli.output.progress import loading_text
 from tests.cli.scripted_agent import ScriptedAgent
 
@@ -84,7 +87,12 @@ def test_options_are_sent_with_the_request(agent: ScriptedAgent):
 def test_model_without_chat_template_continues_the_text(agent: ScriptedAgent):
     agent.says(CHAT, {"error": {"message": "no chat template", "code": "no_chat_template"}}, status=400)
     piece, end = ({"index": 0, "text": text, "finish_reason": why} for text, why in ((" a time", None), ("", "length")))
-    agent.streams("/v1/completions", {"choices": [piece]}, {"choices": [end]}, USAGE)
+    agent.streams(
+        "/v1/completions",
+        {"choices": [piece]},
+        {"choices": [end]},
+        {"usage": USAGE["usage"] | {"completion_tokens": 100}},
+    )
 
     result = ask(agent, "Once upon", "--system", "A tale.", "--seed", "7")
 
@@ -127,6 +135,33 @@ def test_input_without_a_question_is_refused(agent: ScriptedAgent, piped: str | 
 
     assert (result.exit_code, agent.asked) == (1, [])
     assert said in result.stderr
+
+
+def test_a_question_is_not_asked_without_the_text_of_a_dash(agent: ScriptedAgent):
+    result = ask(agent, "-", "Summarise this.", stdin="\n")
+
+    assert (result.exit_code, agent.asked) == (1, [])
+
+
+def test_a_silent_pipe_is_awaited_and_then_an_error(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(chat, "SILENT_SECONDS", 0.0)
+    monkeypatch.setattr(chat, "MOST_SILENT_SECONDS", 0.01)
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as stdin, os.fdopen(writing, "w") as program:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        with pytest.raises(BadInput, match="silent"):
+            chat.read_question(["Summarise this."])
+        monkeypatch.setattr(chat, "warn", lambda _: (program.write("A late report."), program.close()))
+        assert chat.read_question(["Well?"]) == chat.CommandInput("Well?", "A late report.", words=("Well?",))
+
+
+@pytest.mark.parametrize(("limit", "code"), [([], 1), (["--max-tokens", "9"], 1), (["--max-tokens", "3"], 0)])
+def test_a_response_that_the_context_cuts_fails_the_command(agent: ScriptedAgent, limit: list[str], code: int):
+    agent.streams(CHAT, delta("Par"), delta(finish="length"), USAGE)
+
+    result = ask(agent, "Where?", *limit)
+
+    assert (result.exit_code, result.stdout) == (code, "Par\n")
 
 
 @pytest.mark.posix("a loop of sh, which shares its position in the file with the command")
@@ -210,7 +245,7 @@ def test_format_takes_a_schema_from_a_file_unchanged(agent: ScriptedAgent, tmp_p
 
     ask(agent, "Hello", "--format", str(tmp_path / "schema.json"))
 
-    assert agent.asked[-1][1]["response_format"]["json_schema"]["schema"] == schema
+    assert agent.asked[-1][1]["response_format"]["json_schema"] == {"name": "answer", "schema": schema, "strict": True}
 
 
 @pytest.mark.parametrize(

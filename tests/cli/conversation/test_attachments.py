@@ -121,7 +121,7 @@ def test_a_bad_file_fails_before_an_agent_is_asked(agent: ScriptedAgent, name: s
 def test_an_embedding_model_gets_the_text_of_a_file(talk: Conversation, agent: ScriptedAgent):
     agent.says("/api/embed", {"embeddings": [[1]]})
     chat(talk, "vectors", "-f", NAME)
-    assert agent.asked[-1] == ("/api/embed", {"model": "vectors", "input": "Plums."})
+    assert agent.asked[-1] == ("/api/embed", {"model": "vectors", "input": "Plums.", "truncate": False})
 
 
 def test_a_path_in_a_question_attaches_nothing(talk: Conversation, agent: ScriptedAgent):

@@ -90,9 +90,20 @@ def test_a_piped_text_names_no_files(agent: ScriptedAgent, photo: Path):
     assert _contents(agent) == [f"See {photo}\n\nSummarise"]
 
 
-def test_a_model_without_vision_gets_the_path_as_text(agent: ScriptedAgent, photo: Path):
-    assert "takes no images" in _chat(agent, "blind", f"Rename {photo}").stderr
-    assert _contents(agent) == [f"Rename {photo}"]
+def test_a_model_without_vision_gets_only_a_quoted_path(agent: ScriptedAgent, photo: Path):
+    refused = _chat(agent, "blind", f"Describe {photo}")
+    assert (refused.exit_code, "takes no images" in refused.stderr) == (1, True)
+    assert "takes no images" in _chat(agent, "blind", f"Rename `{photo}`").stderr
+    assert _contents(agent) == [f"Rename `{photo}`"]
+
+
+@pytest.mark.parametrize(
+    ("question", "code"), [("Summarise lease.pdf.", 1), ("Rename `lease.pdf`", 0), ("ls says:\nlease.pdf", 0)]
+)
+def test_a_question_about_a_document_needs_it_attached(agent: ScriptedAgent, question: str, code: int):
+    Path("lease.pdf").touch()
+    result = _chat(agent, "blind", question)
+    assert (result.exit_code, "--file" in result.stderr) == (code, True)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +121,6 @@ def test_a_question_about_a_missing_image_is_refused(agent: ScriptedAgent, words
         (["What is in photos/gone.png?"], b"", "no file photos/gone.png"),
         (["Describe https://example.org/a.png"], b"", "download it"),
         (["Summarise notes.txt."], b"", "only the name of notes.txt. To attach the file, use --file"),
-        (["-", "Summarise"], b"\f", "input is empty"),
         (["Translate"], "Добрый день".encode("cp1251"), "guessed as Windows-1251"),
     ],
 )
@@ -153,7 +163,11 @@ def test_a_conversation_keeps_its_images_when_it_is_saved_or_changes_its_model(
 def test_an_embedding_model_prints_the_vector(agent: ScriptedAgent):
     agent.says("/api/embed", {"embeddings": [[0.6, 0.8]]})
     assert json.loads(_chat(agent, "vectors", "a cat").stdout) == [0.6, 0.8]
-    assert agent.asked[-1] == ("/api/embed", {"model": "vectors", "input": "a cat"})
+    assert agent.asked[-1] == ("/api/embed", {"model": "vectors", "input": "a cat", "truncate": False})
+    agent.says("/api/embed", {"error": "too long", "reason": "input_length"}, status=400)
+    assert "--truncate" in _chat(agent, "vectors", "a cat").stderr
+    _chat(agent, "vectors", "a cat", "--truncate")
+    assert agent.asked[-1][1]["truncate"]
 
 
 def test_embedding_models_are_never_the_default(agent: ScriptedAgent):
