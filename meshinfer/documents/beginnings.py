@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, groupby
 
 from meshinfer.documents.document import PART_CHARACTERS, Document
 
@@ -48,6 +48,14 @@ def beginnings(document: Document, pages: str) -> list[Beginning]:
     ]
 
 
+def exact_choice(document: Document, pages: str) -> str:
+    """What the choice `pages` has really selected, such as `2` for `2-50` of two pages."""
+    if not (pages.strip() and document.sections):
+        return ""
+    kind = document.sections[0][0].partition(" ")[0]
+    return _choice(kind, [label.partition(" ")[2] for label, _ in document.sections], pages)
+
+
 def _counts_below(total: int) -> Iterator[int]:
     count = 1
     while count < total:
@@ -56,8 +64,9 @@ def _counts_below(total: int) -> Iterator[int]:
 
 
 def _choice(kind: str, names: Sequence[str], pages: str) -> str:
-    if kind == "sheet":
-        # Numbers allow for commas in names. They count from the workbook's start, so an earlier choice needs names.
-        return ",".join(names) if pages or len(names) == 1 else f"1-{len(names)}"
+    if kind == "sheet":  # an earlier choice may have left gaps, which the names do not show
+        is_range = len(names) > 2 and not pages and "," not in names[0] + names[-1]
+        return f"{names[0]}-{names[-1]}" if is_range else ",".join(names)
+    runs = [[int(name) for _, name in run] for _, run in groupby(enumerate(names), lambda at: int(at[1]) - at[0])]
     sheet = f"{pages.partition(':')[0]}:" if kind == "part" and ":" in pages else ""
-    return sheet + (names[0] if len(names) == 1 else f"{names[0]}-{names[-1]}")
+    return sheet + ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)

@@ -10,6 +10,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.documents.document import PART_CHARACTERS, Extracted
 
 _RANGE = re.compile(r"(\d{1,9})?\s*(?:(-|–|\bto\b)\s*(\d{1,9})?)?")
+_DASH = re.compile(r"-|–|\bto\b")
 _TABLE_HEAD = re.compile(r"^(?:#+ .*\n\n)?\|.*\n\|(?: --- \|)+\n", re.MULTILINE)
 _AFTER_TABLE = re.compile(r"\n[^|]")
 _FOOTNOTE = re.compile(r"^(\[\^\w+\]): .*(?:\n+ {2,}.*)*", re.MULTILINE)
@@ -49,9 +50,14 @@ def chosen(found: Extracted, choice: str, name: str, *, is_markdown: bool) -> Ex
 
 def chosen_indexes(labels: Sequence[str], choice: str, name: str) -> list[int]:
     """The indexes of the sections that `choice` selects. Raises BadInput if it names one that does not exist."""
-    # Try the whole choice as one name first, because a sheet's name may contain a comma.
-    named = _named(labels, choice)
-    return sorted(set(named or (index for item in choice.split(",") for index in _indexes(labels, item, name))))
+    items, indexes = choice.split(","), set[int]()
+    most_items = 1 + max(label.count(",") for label in labels)  # a sheet's name may contain commas
+    while items:
+        count = next((count for count in range(most_items, 1, -1) if _named(labels, ",".join(items[:count]))), 1)
+        item, items = ",".join(items[:count]), items[count:]
+        if item.strip() or not (items or indexes):
+            indexes.update(_indexes(labels, item, name))
+    return sorted(indexes)
 
 
 def _cut(found: Extracted, choice: str, name: str, is_markdown: bool) -> Extracted:
@@ -108,11 +114,15 @@ def _named(labels: Sequence[str], item: str) -> list[int]:
 def _indexes(labels: Sequence[str], item: str, name: str) -> Sequence[int]:
     """The indexes of the sections that one name, number or range selects.
 
-    A sheet can be selected by name or by number.
+    A sheet can be selected by name or by number. Names come first, also at the ends of a range.
     """
     if named := _named(labels, item):
         return named
     kind = labels[0].partition(" ")[0]
+    for dash in _DASH.finditer(item) if kind == "sheet" else ():
+        start, end = _named(labels, item[: dash.start()]), _named(labels, item[dash.end() :])
+        if start and end and start[0] <= end[0]:
+            return range(start[0], end[0] + 1)
     numbers = [index + 1 if kind == "sheet" else int(label.rpartition(" ")[2]) for index, label in enumerate(labels)]
     if item.strip() and (found := _RANGE.fullmatch(item.strip())):
         first, last = int(found[1] or 1), int(found[3] or numbers[-1]) if found[2] else int(found[1])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.documents.beginnings import beginnings
+from meshinfer.documents.beginnings import beginnings, exact_choice
 from meshinfer.documents.document import MAX_NESTING, Document, Extracted
 from meshinfer.documents.sections import chosen
 from tests.api.images.pictures import flag, saved
@@ -192,7 +192,7 @@ def test_pages_are_chosen_with_their_images():
     found = read(file, "a.pdf", sees=True, pages="3-, 1")
     assert found.text == "[page 1]\nOne\n\n[page 3]\nThree\n\n[page 4, not readable as text]"
     assert [each.label for each in found.pictures] == ["page 4"]
-    for pages in ("5", "0", "3-2", "1,,2", "first"):
+    for pages in ("5", "0", "3-2", ",", "first"):
         with pytest.raises(BadInput, match=r"a\.pdf has no page .* from 1 to 4"):
             read(file, "a.pdf", pages=pages)
 
@@ -229,11 +229,25 @@ def test_each_beginning_of_a_workbook_can_be_chosen():
     assert [(each.pages, each.description) for each in shorter] == [
         ("Data:1-1", "1 part of the sheet Data"),
         ("Data", "1 of the 3 sheets"),
-        ("1-2", "2 of the 3 sheets"),
+        ("Data,Net, EUR", "2 of the 3 sheets"),
     ]
     texts = [read(file, "a.xlsx", pages=each.pages).text for each in shorter]
     assert [("d399" in each, "Net" in each, "Last" in each).count(True) for each in texts] == [0, 1, 2]
     assert [each.pages for each in beginnings(read(file, "a.xlsx", pages="Data:1-2"), "Data:1-2")] == ["Data:1"]
+
+
+@pytest.mark.parametrize(
+    ("pages", "meant"), [("2025-2026", "2025,2026"), ("2026, Net, EUR,", "2026,Net, EUR"), ("3-9", "2026,Net, EUR")]
+)
+def test_sheets_are_chosen_by_names_and_their_ranges(pages: str, meant: str):
+    file = xlsx(**{name: [["a"]] for name in ("Cover", "2025", "2026", "Net, EUR")})
+    assert exact_choice(read(file, "a.xlsx", pages=pages), pages) == meant
+    assert exact_choice(read(file, "a.xlsx", pages=meant), meant) == meant
+
+
+def test_the_beginnings_of_a_choice_keep_its_gaps():
+    found = read(pdf(*[at(50, 700, "Text")] * 9), "a.pdf", pages="1-2,5,7-50,")
+    assert [each.pages for each in beginnings(found, "1-2,5,7-50,")][1:] == ["1-2", "1-2,5", "1-2,5,7", "1-2,5,7-8"]
 
 
 def test_only_the_chosen_messages_of_a_mailbox_give_pictures(tmp_path: Path):

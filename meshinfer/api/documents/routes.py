@@ -19,7 +19,7 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.units import format_bytes
-from meshinfer.documents.beginnings import beginnings
+from meshinfer.documents.beginnings import beginnings, exact_choice
 from meshinfer.documents.document import MAX_FILE_BYTES, Document, too_large
 
 _PNG = b"\x89PNG"
@@ -55,6 +55,7 @@ class _Read(TypedDict):
     text: str
     images: list[_Image]
     notices: list[str]
+    pages: str
     sections: list[_Section]
     beginnings: list[_Beginning]
 
@@ -99,6 +100,7 @@ def _as_json(document: Document, pages: str) -> _Read:
         text=document.text,
         images=images,
         notices=[*document.notices],
+        pages=exact_choice(document, pages),
         sections=sections,
         beginnings=shorter,
     )

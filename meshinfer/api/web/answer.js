@@ -114,7 +114,7 @@ export async function ask(body, signal, update, begun) {
 
   // Prefer the model's name, because its id may resolve to a different model on this node.
   const model = liveState().models[begun.model]?.name ?? begun.model;
-  const request = { ...body, model, truncation: "auto", service_tier: "priority", stream: true, stream_options: { include_usage: true }, ...(begun.stream && { background: true }) };
+  const request = { ...body, model, truncation: "keep_documents", service_tier: "priority", stream: true, stream_options: { include_usage: true }, ...(begun.stream && { background: true }) };
   for await (const { id, isBroken, lostName, comment, data, position } of completionEvents(request, begun.stream ?? {}, signal)) {
     if (data === "[DONE]") break;
     if (id !== undefined) change({ stream: id ? { id } : undefined, phase: "" });

@@ -1,38 +1,42 @@
 // The documents and images of a message. An unsent attachment is `{id, name, source}` at first, and then gets either
 //
 //   text, images, notices    its content; a picture has no `text`
-//   problem, mayRetry        why it was refused
+//   problem, mayRetry        why it was refused; `shorter` is a choice of pages that would do
 //
 // `pages` is the person's choice among `allSections`, and `sections` are those that the text has.
 // `beginnings` are shorter choices, for a text that is too long.
-// `source` is the chosen File, which lasts until a reload. `forVision` says for which kind of model a document was read.
-// A sent message has `files`, `images`, and the names of refused attachments as `unsent`. An image from a document has
-// that document's name as `of`.
+// `source` is the chosen File (drafts.js stores it). `forVision` says for which kind of model a document was read.
+// A sent message has `files` and `images`. An image from a document has that document's name as `of`.
 
 import { newId } from "./conversations.js";
+import { storedSource } from "./drafts.js";
 import { readDocument, sectionKind, sizeOf } from "./files.js";
 import { bytes, count } from "./format.js";
 import { html, useEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { readImage, reference } from "./images.js";
+import { can } from "./live.js";
 import { Thumbnails } from "./thumbnails.js";
+
+// The documents that this page has sent, with their files, so that an edit can choose other pages.
+const sent = new Map();
+const sentKey = ({ name, text, images }) => JSON.stringify([name, text, images.map(({ id }) => id)]);
 
 /** The attachments of a draft, or of a sent message that is edited. Drafts of earlier releases have a message's form. */
 export function attachmentsOf({ attachments, files = [], images = [] }) {
   if (attachments) return attachments;
   const pictures = images.filter((image) => !image.of).map(({ notices, ...image }) => ({ name: image.name, images: [image], notices }));
   const documents = files.map((file) => ({ ...file, images: images.filter((image) => image.of === file.name) }));
-  return [...pictures, ...documents].map((one) => ({ ...one, id: newId(), notices: one.notices ?? [] }));
+  return [...pictures, ...documents].map((one) => ({ ...sent.get(sentKey(one)), ...one, id: newId(), notices: one.notices ?? [] }));
 }
 
-/** The fields of a message with these attachments. */
+/** The fields of a message that is sent with these attachments, which have all been read. */
 export function messageFields(attachments) {
   const noted = (notices) => notices.length > 0 && { notices };
-  const read = attachments.filter(isRead);
+  for (const { text, images, ...one } of attachments) if (one.source) sent.set(sentKey({ name: one.name, text, images }), one);
   const fields = {
-    files: read.filter(isDocument).map(({ name, text, notices, pages }) => ({ name, text, ...(pages && { pages }), ...noted(notices) })),
-    images: read.flatMap((one) => one.images.map((image) => ({ ...reference(image), ...(isDocument(one) ? { of: one.name } : noted(one.notices)) }))),
-    unsent: attachments.filter((one) => one.problem).map((one) => one.name),
+    files: attachments.filter(isDocument).map(({ name, text, notices, pages }) => ({ name, text, ...(pages && { pages }), ...noted(notices) })),
+    images: attachments.flatMap((one) => one.images.map((image) => ({ ...reference(image), ...(isDocument(one) ? { of: one.name } : noted(one.notices)) }))),
   };
   return Object.fromEntries(Object.entries(fields).filter(([, list]) => list.length > 0));
 }
@@ -60,32 +64,41 @@ function isDue(attachment, takesImages) {
   return takesImages ? Boolean(problem) || notices.length > 0 : !problem && images.length > 0;
 }
 
-async function read({ id, name, source, pages, allSections }, takesImages, signal) {
-  const choice = (sections) => ({ pages, sections, allSections: allSections ?? sections });
+async function read({ id, name, source, pages, allSections }, model, signal) {
+  const takesImages = can(model, "vision");
+  const choice = (sections) => ({ sections, allSections: allSections ?? sections });
   let forVision;
   try {
     const picture = await readImage(source, name);
     if (picture) return { id, name, images: [{ id: newId(), name, url: picture.url }], notices: picture.notices };
     forVision = takesImages;
-    const { text, images, notices, sections, beginnings } = await readDocument(source, name, takesImages, signal, pages);
-    return { id, name, source, forVision, text, notices, beginnings, ...choice(sections), images: images.map(({ label, url }) => ({ id: newId(), name: `${name}, ${label}`, url })) };
-  } catch ({ message, mayRetry, sections }) {
-    return { id, name, source, forVision, problem: message, mayRetry, ...choice(sections) };
+    const { text, images, notices, pages: chosen, sections, beginnings } = await readDocument(source, name, model, takesImages, signal, pages);
+    return { id, name, source, forVision, text, notices, beginnings, pages: chosen, ...choice(sections), images: images.map(({ label, url }) => ({ id: newId(), name: `${name}, ${label}`, url })) };
+  } catch ({ message, mayRetry, sections, shorter }) {
+    return { id, name, source, forVision, problem: message, mayRetry, shorter, pages, ...choice(sections) };
   }
 }
 
 /**
  * Hold a draft's attachments, and read them one at a time. Returns `[attachments, setAttachments, due]`, where `due`
- * lists those that are not ready. Nothing is read while `takesImages` is null.
+ * lists those that are not ready. Nothing is read while `model` is null.
  */
-export function useAttachments(first, takesImages, onRefusal) {
+export function useAttachments(first, model, onRefusal) {
+  const takesImages = model === null ? null : can(model, "vision");
   const [attachments, setAttachments] = useState(() => attachmentsOf(first));
+  useEffect(() => {
+    for (const stored of attachments.filter((one) => !one.source && (isDocument(one) || one.problem))) {
+      const { id, name, pages, isLost } = stored;
+      const restore = (source) => (known) => known.map((one) => (one === stored ? { ...(isLost ? { id, name, pages } : stored), source } : one));
+      storedSource(stored).then((source) => source && setAttachments(restore(source)));
+    }
+  }, []);
   const due = attachments.filter((one) => isDue(one, takesImages ?? one.forVision));
   const [next] = due;
   useEffect(() => {
     if (!next || takesImages === null) return undefined;
     const reading = new AbortController();
-    read(next, takesImages, reading.signal).then((result) => {
+    read(next, model, reading.signal).then((result) => {
       if (reading.signal.aborted) return;
       if (result.problem) onRefusal();
       setAttachments((known) => known.map((one) => (one === next ? result : one)));
@@ -103,6 +116,7 @@ export function Attachments({ attachments, due, isLong, onRemove, onRetry }) {
   const remove = (one) => html`<button type="button" class="quiet" aria-label=${`Remove ${one.name}`} onClick=${() => onRemove(one)}><${Icon} name="close" /></button>`;
   const refusal = (one) => html`<div class="problem" role="alert" key=${one.id}>
     <${Icon} name="warning" /><p>${one.problem}</p><${Pages} attachment=${one} isShown onChoose=${onRetry} />
+    ${one.shorter && one.source && html`<button type="button" onClick=${() => onRetry({ ...one, pages: one.shorter })}>Use only those</button>`}
     ${one.mayRetry && one.source && html`<button type="button" onClick=${() => onRetry(one)}>Try again</button>`}${remove(one)}
   </div>`;
   const file = (one) => html`<li key=${one.id}>

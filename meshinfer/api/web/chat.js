@@ -194,7 +194,8 @@ function fixOf({ error, code, param, fields, model } = {}, { models, options, ag
     };
     return { label: "Reset the options", act: reset };
   }
-  if (code === "context_length_exceeded") return { label: "Shorten the message", act: edit };
+  if (code === "context_length_exceeded" && !["documents", "node_away"].includes(fields?.reason)) return { label: "Shorten the message", act: edit };
+  if (code === "lost_image") return { label: "Edit the message", act: edit };
   if (["no_room", "no_chat_template"].includes(code) && fields?.reason !== "node_away" && other) {
     return { label: `Ask ${shortModel(other.model_id)}`, act: () => again(other.model_id) };
   }

@@ -33,7 +33,7 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
   // Whether a submitted message is waiting for the model list or for its files.
   const [isSent, setSent] = useState(false);
   const takesImages = can(model, "vision");
-  const [attachments, setAttachments, due] = useAttachments(first, early ? null : takesImages, () => setSent(false));
+  const [attachments, setAttachments, due] = useAttachments(first, early ? null : model, () => setSent(false));
   const use = useContextUse(model, earlier, text, attachments);
   const field = useRef(null);
   useEffect(() => {
@@ -59,10 +59,11 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
   };
   const retry = ({ id, name, source, pages, allSections }) => setAttachments((known) => known.map((one) => (one.id === id ? { id, name, source, pages, allSections } : one)));
   const isOver = useDrop(add);
-  const hasAdded = attachments.some((one) => !one.problem);
+  const hasAdded = attachments.length > 0;
   const kinds = takesImages ? "images or documents" : "documents";
   const unseen = takesImages ? [] : attachments.filter((one) => one.images?.length > 0 && !due.includes(one));
-  const isRefused = unseen.length > 0;
+  // A question is never sent without one of its files. The person corrects or removes a refused one first.
+  const isRefused = unseen.length > 0 || attachments.some((one) => one.problem && !due.includes(one));
   const waits = early || due.length > 0 || use.isCounting;
   const submit = (event) => {
     event?.preventDefault();
@@ -101,7 +102,7 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
     else add(copied);
   };
   return html`<form class=${isOver ? "composer over" : "composer"} onSubmit=${submit}>
-    ${isRefused && html`<${Problem} error=${{ message: withoutVision(model, unseen) }} sentence=${withoutVision(model, unseen)} fix=${toVision} />`}
+    ${unseen.length > 0 && html`<${Problem} error=${{ message: withoutVision(model, unseen) }} sentence=${withoutVision(model, unseen)} fix=${toVision} />`}
     <${Attachments} attachments=${attachments} due=${due} isLong=${use.isTooLong} onRemove=${remove} onRetry=${retry} />
     ${use.warning && html`<p class="notice" role="status">${use.warning}${use.shorter && html` <button type="button" onClick=${() => retry(use.shorter)}>Use only those</button>`}</p>`}
     <${Choose} what=${kinds} disabled=${disabled} onChoose=${add} />
@@ -131,7 +132,7 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
   </form>`;
 }
 
-/** Why attachments cannot be sent. A document is among them if its file is no longer at hand, as after a reload. */
+/** Why attachments cannot be sent. A document is among them if its file is no longer at hand. */
 function withoutVision(model, unseen) {
   const documents = unseen.filter(isDocument).map((one) => one.name);
   const remedy = documents.length > 0 ? ` For only the text of ${listed(documents)}, remove and add ${documents.length > 1 ? "them" : "it"} again.` : "";

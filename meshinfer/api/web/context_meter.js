@@ -1,16 +1,12 @@
 // Shows how much of the model's context a chat uses, with the message that is being written.
 
-import { call } from "./api.js";
 import { isDocument, isRead } from "./attachments.js";
-import { fitting, sizeOf, withFiles } from "./files.js";
+import { BYTES_PER_TOKEN, canCount, countTokens, fitting, roomIn, sizeOf, withFiles } from "./files.js";
 import { count, shortModel } from "./format.js";
 import { html, useEffect, useMemo, useState } from "./html.js";
-import { contextOf, liveState, weightsOf } from "./live.js";
+import { contextOf } from "./live.js";
 
-const BYTES_PER_TOKEN = 4; // for text that the node has not counted
 const IMAGE_TOKENS = 500; // An image takes a few hundred to a few thousand, depending on the model.
-const RESPONSE_TOKENS = 2048; // The advice leaves this much room for the response, or a quarter of a short context.
-const COUNT_MS = 5_000; // After this time the estimate stays. Raising it delays a message that waits for the count.
 
 const estimate = (text, images = 0) => Math.ceil(sizeOf({ text }) / BYTES_PER_TOKEN) + images * IMAGE_TOKENS;
 
@@ -38,14 +34,11 @@ export function useContextUse(model, messages, text, attachments) {
   const sent = useMemo(() => sentTokens(messages, model), [messages.length, messages.at(-1), model]);
   const attached = useMemo(() => withFiles({ files: attachments.filter(isDocument) }), [attachments]);
   const [counted, setCounted] = useState({});
-  const stored = liveState().models[weightsOf(model)]; // Counting for another program's model would import it.
-  const mayCount = Boolean(attached && stored);
+  const mayCount = Boolean(attached) && canCount(model);
   useEffect(() => {
     if (!mayCount) return undefined;
     const counting = new AbortController();
-    call("POST", "tokenize", { model: liveState().models[model]?.name ?? model, content: attached }, AbortSignal.any([counting.signal, AbortSignal.timeout(COUNT_MS)]))
-      .catch(() => ({}))
-      .then(({ count: tokens, max_model_len: context }) => counting.signal.aborted || setCounted((lastCount = { model, attached, tokens, context })));
+    countTokens(attached, model, counting.signal).then((found) => counting.signal.aborted || setCounted((lastCount = { model, attached, ...found })));
     return () => counting.abort();
   }, [model, attached, mayCount]);
   const known = counted.model === model && counted.attached === attached ? counted : null;
@@ -59,10 +52,10 @@ export function useContextUse(model, messages, text, attachments) {
   const isOver = (tokens) => read.length > 0 && !isCounting && context !== null && tokens > context;
   const tokensOf = (one) => (one.text.length / attached.length) * (unsent - estimate(text, images)) + one.images.length * IMAGE_TOKENS;
   const [longest] = isOver(unsent) ? read.filter((one) => one.source && isDocument(one)).sort((one, other) => tokensOf(other) - tokensOf(one)) : [];
-  const fit = longest && fitting(longest, 1 - (unsent - context + Math.min(RESPONSE_TOKENS, context / 4)) / tokensOf(longest));
+  const fit = longest && fitting(longest, 1 - (unsent - roomIn(context)) / tokensOf(longest));
   const warning = isOver(unsent)
     ? `This message has about ${count(unsent, "token")}, and ${shortModel(model)} takes ${context.toLocaleString("en")}. ${fit?.sentence ?? "Remove a file, or choose a model with a longer context."}`
-    : isOver(used) && "With this message the chat outgrows the context, so the model will not see its oldest messages.";
+    : isOver(used) && "With this message the chat outgrows the context. Its oldest messages are dropped; if its documents do not fit, start a new chat.";
   return { context, used, isExact: sent.isExact && unsent === 0, warning, isTooLong: isOver(unsent), isCounting, shorter: fit && { ...longest, pages: fit.pages } };
 }
 

@@ -2,6 +2,8 @@
 //
 // Conversations hold only `{id, name}`. The URLs are in IndexedDB, because a few photos would fill the local storage that all texts share.
 
+import { transact } from "./database.js";
+
 const MOST_BYTES = 64 * 2 ** 20; // the API's size limit for an image file
 // Larger images are scaled down in the browser. The node would do so anyway, but this shrinks every later request.
 const MOST_PIXELS = 2048 * 2048;
@@ -20,7 +22,6 @@ const LEAST_CONTRAST = 48;
 const MOST_HIDDEN_SHARE = 0.02;
 // Images held only in memory (id → URL): those of private chats, and those that do not fit in the browser's storage.
 const unstored = new Map();
-let database = null;
 
 /** Read a file as an image: `{url, notices}`, or null if it is not one. Throws an Error if it is unusable. */
 export async function readImage(file, name) {
@@ -122,15 +123,4 @@ export async function deleteImage(image, isUsed = false) {
   else unstored.delete(image.id);
   // Ignore errors: if the database is unavailable, the image was never stored in it.
   await transact("readwrite", (store) => store.delete(image.id)).catch(() => {});
-}
-
-async function transact(mode, act) {
-  database ??= new Promise((resolve, reject) => {
-    const request = indexedDB.open("meshinfer");
-    request.onupgradeneeded = () => request.result.createObjectStore("images");
-    Object.assign(request, { onsuccess: () => resolve(request.result), onerror: reject });
-  });
-  const transaction = (await database).transaction("images", mode);
-  const request = act(transaction.objectStore("images"));
-  return new Promise((resolve, reject) => Object.assign(transaction, { oncomplete: () => resolve(request.result), onabort: reject }));
 }

@@ -3,6 +3,7 @@
 
 import { Chat } from "./chat.js";
 import { Connection } from "./connection.js";
+import { deleteOldSources } from "./drafts.js";
 import { bytes, count } from "./format.js";
 import { html, render, useEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
@@ -125,4 +126,5 @@ await finishSignOut();
 await signInByLink();
 start();
 resumeResponses();
+deleteOldSources();
 render(html`<${App} />`, document.getElementById("app"));

@@ -39,7 +39,7 @@ export function Message({ message, writing, isReplaced, again, goOn, edit, show,
   const failure = message.error && !writing && { ...message.fields, message: message.error, code: message.code };
   const isCut = message.stopped || message.unfinished || message.error || message.stats?.finish === "length";
   return html`<article class=${classes} aria-label=${`Response from ${shortModel(message.model)}`}>
-    ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}.</p>`}
+    ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}. Documents and images stay.</p>`}
     ${message.lostImages?.length > 0 && html`<p class="event">This browser no longer has ${listed(message.lostImages)}, so the model did not get it.</p>`}
     ${(message.warnings ?? []).map((warning) => html`<p class="event">Warning: ${warning}</p>`)}
     ${message.reasoning && html`<${Reasoning} message=${message} writing=${writing} />`}

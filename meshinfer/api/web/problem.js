@@ -7,6 +7,7 @@ import { Icon } from "./icons.js";
 
 export const ADD_NODE = { label: "Add a laptop", href: "#/connect/add" };
 const SEE_MODELS = { label: "Choose another model", href: "#/models" };
+const NEW_CHAT = { label: "Start a new chat", href: "#/chat" };
 const DOCTOR = { copy: "meshinfer doctor" };
 const MOST_CHARACTERS = 200; // maximum length of a summary: four lines on a phone
 
@@ -16,7 +17,7 @@ const MOST_CHARACTERS = 200; // maximum length of a summary: four lines on a pho
 const KNOWN = {
   no_room: [(model) => `The mesh has too little free memory for ${model}.`, ADD_NODE],
   context_length_exceeded: [(model) => `This message is too long for ${model}.`, SEE_MODELS],
-  body_too_large: [() => "This conversation is too large to send.", { label: "Start a new chat", href: "#/chat" }],
+  body_too_large: [() => "This conversation is too large to send.", NEW_CHAT],
   no_chat_template: [(model) => `${model} is a base model without a chat template.`, SEE_MODELS],
   corrupt_model: [(model) => `The files of ${model} are damaged.`, SEE_MODELS],
   queue_full: [() => "Too many requests are waiting."],
@@ -36,6 +37,7 @@ const KNOWN = {
 const REASONS = {
   memory: KNOWN.no_room,
   context_memory: [() => "The mesh has too little memory for a message this long.", ADD_NODE],
+  documents: [(model) => `This message and the chat's documents are too long for ${model}.`, NEW_CHAT],
   disk: [(model, node) => `The disk${node ? ` of ${node}` : ""} is too full for ${model}.`, { label: "Choose models to delete", href: "#/models" }],
   pinned: [null, { label: "Choose a model to unload", href: "#/models" }],
   node_away: [],

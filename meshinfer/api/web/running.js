@@ -10,6 +10,7 @@
 // later write then wins, and the other tab yields when it sees that. Both would have saved the same text.
 
 import { ask } from "./answer.js";
+import { ApiError } from "./api.js";
 import { requestFields } from "./chat_options.js";
 import { discard, discardLeftovers } from "./completion_stream.js";
 import { all, find, isBeingWritten, lacksSpace, LEASE_MS, newId, onChange, remove, update } from "./conversations.js";
@@ -194,12 +195,14 @@ addEventListener("pagehide", () => {
 /**
  * A message's content for the API: images first, then text. A model without vision gets an "[image]" placeholder for
  * each image. An image from a document follows its name, such as "scan.pdf, page 3". The names of images that are no
- * longer stored are added to `lost`.
+ * longer stored are added to `lost`. Those of the current question are an error.
  */
-async function contentOf(message, model, lost) {
+async function contentOf(message, model, lost, isQuestion) {
   const text = withFiles(message);
   if (!message.images) return text;
   const urls = await Promise.all(message.images.map((image) => can(model, "vision") && urlOf(image)));
+  const missing = isQuestion && message.images[urls.indexOf(null)];
+  if (missing) throw new ApiError(`This browser no longer has ${missing.name}. Edit the message, and add it again.`, 400, "lost_image");
   lost.push(...message.images.filter((_, index) => urls[index] === null).map((image) => image.name));
   const part = (url) => (url ? { type: "image_url", image_url: { url } } : { type: "text", text: "[image]\n" });
   const parts = message.images.flatMap(({ name, of }, index) => [...(of ? [{ type: "text", text: `${name}:\n` }] : []), part(urls[index])]);
@@ -211,7 +214,7 @@ async function body({ model, messages, options = {} }, lostImages) {
   const system = options.system?.trim() ? [{ role: "system", content: options.system }] : [];
   const said = messages
     .filter((message) => message.role === "user" || message.content)
-    .map(async (message) => ({ role: message.role, content: await contentOf(message, model, lostImages) }));
+    .map(async (message) => ({ role: message.role, content: await contentOf(message, model, lostImages, message === messages.at(-2)) }));
   return {
     model,
     messages: [...system, ...(await Promise.all(said))],

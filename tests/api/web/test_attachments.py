@@ -20,6 +20,7 @@ from tests.api.web.conftest import Node
 from tests.api.web.test_backup import back_up, restore
 from tests.api.web.test_chat_history import button, field, last_prompt, say
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.documents.handmade import at, pdf
 from tests.tools.backend import Script
 
 DOCUMENTS = "**/documents?*"
@@ -74,9 +75,9 @@ def send_while_reading(page: Page, name: str) -> Route:
 def test_files_of_one_name_arrive_and_every_refusal_and_notice_is_shown(node: Node, page: Page, tmp_path: Path):
     with closing(page.context.new_page()) as printer:
         printer.set_content('<p>Grüße 50,000</p><p style="break-before: page">The end</p>')
-        pdf = printer.pdf()
+        printed = printer.pdf()
     polish = "Imię;Kwota\r\nPaweł Dąbrowski;12,50 zł\r\n".encode("cp1250")
-    attach(page, ("a.pdf", pdf), ("cut.pdf", pdf[:200]), ("b.bin", bytes(range(9)) * 9), ("a.csv", polish))
+    attach(page, ("a.pdf", printed), ("cut.pdf", printed[:200]), ("b.bin", bytes(range(9)) * 9), ("a.csv", polish))
     attach(page, ("a.csv", b"second"))
     expect(added(page)).to_contain_text(["a.pdf", "a.csv", "a (2).csv"])
     expect(page.get_by_role("alert")).to_contain_text(["cut.pdf", "b.bin"])
@@ -85,12 +86,14 @@ def test_files_of_one_name_arrive_and_every_refusal_and_notice_is_shown(node: No
     expect(page.get_by_label("Text of a.pdf")).to_contain_text("Grüße 50,000")
     assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
     page.screenshot(path=tmp_path / "added.png")
+    for name in ("cut.pdf", "b.bin"):
+        button(page, f"Remove {name}").click()
     with page.expect_request("**/v1/chat/completions") as request:
         say(node, page, "What is it?", "A")
     content = (request.value.post_data_json or {})["messages"][-1]["content"]
     assert all(part in content for part in ("Grüße 50,000", "The end", "Paweł", "a (2).csv:\n```\nsecond\n```"))
     page.reload()
-    expect(page.get_by_role("note")).to_contain_text(["encoding", "Sent without cut.pdf and b.bin"])
+    expect(page.get_by_role("note")).to_contain_text(["encoding"])
     page.locator(".said summary").last.click()
     expect(page.get_by_label("Text of a (2).csv")).to_have_text("second")
     used = len(node.backend.requests[-1].prompt_ids)
@@ -128,13 +131,89 @@ def test_the_parts_of_a_long_document_can_be_chosen(node: Node, page: Page):
     assert ("line 1999" in last_prompt(node), "line 0" in last_prompt(node)) == (True, False)
 
 
+def book(pages: int, lines: int) -> bytes:
+    text = "".join(at(50, 750 - 12 * line, f"line {line} " + "of a long book " * 4) for line in range(lines))
+    return pdf(*[text] * pages)
+
+
+def choose(page: Page, pages: str) -> Locator:
+    chosen = page.get_by_label("pages of a.pdf to send")
+    chosen.fill(pages)
+    chosen.press("Enter")
+    return chosen
+
+
+def sent_pages(node: Node) -> list[int]:
+    return [*map(int, re.findall(r"\[page (\d+)\]", last_prompt(node)))]
+
+
 @pytest.mark.ci
-def test_a_reload_names_the_attachments_that_it_loses(page: Page):
+def test_exactly_the_chosen_pages_are_sent(node: Node, page: Page):
+    attach(page, ("a.pdf", book(60, 4)))
+    expect(choose(page, "58-70,3,")).to_have_value("3,58-60")
+    choose(page, "61-65")
+    expect(page.get_by_role("alert")).to_contain_text("from 1 to 60")
+    field(page).fill("Well?")
+    field(page).press("Enter")
+    expect(button(page, "Send")).to_be_disabled()
+    page.reload()
+    chosen = choose(page, "1-3,40-60")
+    expect(page.locator(".composer .notice")).to_contain_text("of the 24 pages")
+    page.reload()
+    button(page, "Use only those").click()
+    expect(chosen).to_have_value(re.compile(r"^1-3,40-4\d$"))
+    last = int(chosen.input_value()[-2:])
+    say(node, page, "Well?", "fine")
+    assert (len(node.backend.requests), sent_pages(node)) == (1, [1, 2, 3, *range(40, last + 1)])
+
+
+@pytest.mark.ci
+def test_a_refused_message_is_shortened_by_pages_and_its_document_then_stays(node: Node, page: Page):
+    attach(page, ("a.pdf", book(60, 4)))
+    expect(page.locator(".composer .notice")).to_contain_text("would fit")
+    button(page, "Send").click()
+    button(page, "Shorten the message").click()
+    choose(page, "7-16")
+    for turn in range(4):
+        say(node, page, "And then? " * 50, f"fine {turn}")
+    expect(page.locator(".message").last).to_contain_text("did not see")
+    assert sent_pages(node) == [*range(7, 17)]
+    attach(page, ("b.txt", b"word " * 400))
+    button(page, "Send").click()
+    expect(page.get_by_role("alert").get_by_role("link", name="Start a new chat")).to_be_visible()
+
+
+@pytest.mark.ci
+def test_a_document_beyond_the_size_limit_is_advised_by_the_context(page: Page):
+    attach(page, ("huge.txt", b"the end of a line\n" * 120_000))
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"About 1 of the \d+ parts"))
+    button(page, "Use only those").click()
+    expect(added(page)).to_have_count(1)
+    expect(page.locator(".composer .notice")).to_have_count(0)
+
+
+def test_the_file_of_a_draft_leaves_the_browser_with_the_draft_or_in_a_private_chat(node: Node, page: Page):
+    stored = 'import("./page/database.js").then((it) => it.transact("readonly", (store) => store.count()))'
+    attach(page, ("a.txt", b"first"))
+    say(node, page, "Well?", "fine")
+    attach(page, ("b.txt", b"second"))
+    expect(added(page)).to_have_count(1)
+    assert page.evaluate(stored) == 1
+    page.get_by_label("Options").click()
+    page.get_by_label("Private").check()
+    assert page.evaluate(stored) == 0
+
+
+@pytest.mark.ci
+def test_a_reload_reads_attachments_again_or_names_those_that_it_loses(page: Page):
     page.route(DOCUMENTS, lambda route: reply(route, "x" * 5000))
     page.evaluate(FILL_DRAFTS)
     attach(page, ("long.txt", b"1"))
     expect(added(page)).to_have_count(1)
     send_while_reading(page, "slow.txt")
+    page.reload()
+    expect(added(page)).to_contain_text(["long.txt", "slow.txt"])
+    page.evaluate('import("./page/database.js").then((it) => it.transact("readwrite", (store) => store.clear()))')
     page.reload()
     expect(page.get_by_role("alert")).to_contain_text(["long.txt was lost", "slow.txt was lost"])
     expect(field(page)).to_have_value("Well?")

@@ -64,11 +64,11 @@ def test_a_name_is_one_printable_line_from_every_source(home: Path, name: str):
             parse_up_options([*words, "--home", str(home)]).settings()
     with pytest.raises(BadInput):
         with_file(home, f"name = {json.dumps(name)}")
-    assert (
-        parse_up_options(["--name", "a\t\u2028b"]).settings().name
-        == with_file(home, 'name = "a\t\x9bb"').name
-        == "a  b"
-    )
+
+
+def test_a_stored_name_with_a_tab_still_opens(home: Path):
+    assert with_file(home, 'name = "a\\t\x9bb"').name == "a  b"
+    assert parse_up_options(["--name", "a\t\u2028b"]).settings().name == "a  b"
 
 
 def test_commands_send_the_bare_key(agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
