@@ -110,12 +110,20 @@ export function Chat({ id }) {
   const toVision = seeing ? { label: `Use ${shortModel(seeing)}`, act: () => choose(seeing) } : GET_VISION;
   const [listed, setListed] = useState(false); // whether the chat list is open; on a phone it covers the messages
   useEffect(() => setListed(false), [id]);
+  const menu = useRef(null);
+  useEscape(({ target }) => {
+    if (target.closest(".conversations form") || document.querySelector(".options[open], dialog[open]")) return;
+    if (listed) {
+      setListed(false);
+      menu.current.focus();
+    } else if (writing) stop(id);
+  });
   const actions = writing || edited !== null ? {} : { again: () => again(), goOn: () => goOn({ ...conversation, model }), show };
   return html`<div class="chat">
     <${ChatList} list=${conversations} current=${id} open=${listed} onClose=${() => setListed(false)} />
     <section class=${options.isPrivate ? "talk private" : "talk"} aria-label="Conversation">
       <header class="talk-head">
-        <button class="only-narrow quiet" type="button" aria-expanded=${listed} aria-label="Earlier conversations" title="Earlier conversations" onClick=${() => setListed(!listed)}>
+        <button ref=${menu} class="only-narrow quiet" type="button" aria-expanded=${listed} aria-label="Earlier conversations" title="Earlier conversations" onClick=${() => setListed(!listed)}>
           <${Icon} name=${listed ? "close" : "menu"} />
         </button>
         <${ModelChoice} model=${model} onChange=${choose} disabled=${writing !== null} />
@@ -200,6 +208,18 @@ function fixOf({ error, code, param, fields, model } = {}, { models, options, ag
     return { label: `Ask ${shortModel(other.model_id)}`, act: () => again(other.model_id) };
   }
   return code === "corrupt_model" || (code === "model_not_found" && !models[model]) ? getAgain(model) : undefined;
+}
+
+/** Call `act` when Escape is pressed, wherever the focus is. It runs before a menu closes itself. */
+function useEscape(act) {
+  const latest = useRef(act);
+  latest.current = act;
+  useEffect(() => {
+    // Escape also ends an IME's composition, which Safari signals only by the key code 229.
+    const listener = (event) => event.key === "Escape" && !event.isComposing && event.keyCode !== 229 && latest.current(event);
+    addEventListener("keydown", listener, true);
+    return () => removeEventListener("keydown", listener, true);
+  }, []);
 }
 
 function useConversations() {

@@ -12,6 +12,10 @@ export function ChatList({ list, current, open, onClose }) {
   const [words, setWords] = useState("");
   const [renamed, setRenamed] = useState(null);
   const found = words.trim() ? list.filter((one) => contains(one, words)) : list;
+  const element = useRef(null);
+  useLayoutEffect(() => {
+    if (open) (element.current.querySelector("[aria-current]") ?? element.current.querySelector("a")).focus();
+  }, [open]);
   const forget = (conversation) => {
     if (!confirm(`Delete "${title(conversation)}"?`)) return;
     if (conversation.id === current) location.hash = "#/chat";
@@ -21,7 +25,7 @@ export function ChatList({ list, current, open, onClose }) {
     <a href=${`#/chat/${one.id}`} dir="auto" title=${title(one)} aria-current=${one.id === current ? "page" : null} onClick=${onClose}>${one.options?.isPrivate && html`<${Icon} name="lock" /><span class="hidden">Private: </span>`}${title(one)}</a>
     <button class="quiet" type="button" aria-label=${`Rename ${title(one)}`} title="Rename" onClick=${() => setRenamed(one.id)}><${Icon} name="edit" /></button>
     <button class="quiet" type="button" aria-label=${`Delete ${title(one)}`} title="Delete" onClick=${() => forget(one)}><${Icon} name="trash" /></button>`;
-  return html`<nav class="conversations ${open ? "open" : ""}" aria-label="Conversations">
+  return html`<nav ref=${element} class="conversations ${open ? "open" : ""}" aria-label="Conversations">
     <a class="button new" href="#/chat" onClick=${onClose}><${Icon} name="plus" />New chat</a>
     ${
       (list.length > MANY || words) &&

@@ -40,6 +40,11 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
     // Do not focus on a phone, where the on-screen keyboard would hide the responses.
     if (initial || HAS_KEYBOARD) field.current.focus();
   }, []);
+  useEffect(() => {
+    // The start and the end of a response remove or disable the button that has the focus.
+    const { activeElement: focused, body } = document;
+    if (HAS_KEYBOARD && (focused === body || focused.disabled) && !getSelection().toString()) field.current.focus();
+  }, [busy]);
   useLayoutEffect(() => {
     keepDraft(draft, { content: text, attachments });
   }, [text, attachments]);
@@ -87,7 +92,7 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
     // Enter sends only with a physical keyboard. On-screen keyboards lack Shift+Enter, so there Enter inserts a line
     // break.
     if (event.key === "Enter" && !event.shiftKey && !isWord && HAS_KEYBOARD) submit(event);
-    if (event.key === "Escape" && !isWord) (initial ? onCancel : busy ? onStop : null)?.();
+    if (event.key === "Escape" && !isWord && initial) onCancel();
     if (event.key === "ArrowUp" && !field.current.value && !hasAdded && !isWord) onEditLast?.();
   };
   const onPaste = (event) => {

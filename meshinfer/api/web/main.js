@@ -122,6 +122,19 @@ for (const name of ["dragover", "drop"]) {
   addEventListener(name, (event) => event.dataTransfer.types.includes("Files") && event.preventDefault());
 }
 
+// The first click of a double click often puts another control under the pointer, such as Stop in place of Send.
+let clicked = null;
+addEventListener("click", ignoreSecondClick, true);
+function ignoreSecondClick(event) {
+  const control = event.target.closest("button:not(.theme), a");
+  const label = control?.ariaLabel ?? control?.textContent;
+  if (event.detail <= 1) clicked = label;
+  else if (control && label !== clicked) {
+    event.preventDefault();
+    event.stopPropagation();
+  }
+}
+
 await finishSignOut();
 await signInByLink();
 start();

@@ -147,8 +147,9 @@ async function write(id, begun, stream, isTakeover) {
     };
     await ask(request, signal, grow, running.message);
   } catch (error) {
-    if (!error.status && !signal.aborted) await new Promise((resolve) => setTimeout(resolve, LEAVING_MS));
-    end = failureOf(error);
+    // Another tab's stop deletes the response, which this tab may notice before that tab's change of the storage.
+    if ((!error.status || error.status === 404) && !signal.aborted) await new Promise((resolve) => setTimeout(resolve, LEAVING_MS));
+    end = error.reason === "deleted" ? { stopped: true } : failureOf(error);
   }
   clearInterval(timer);
   if (!signal.aborted && !endIfUnwanted(id)) {

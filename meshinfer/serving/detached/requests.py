@@ -447,7 +447,7 @@ class DetachedRequests:
             if copy.is_evicted:
                 raise PeerLost("this node has no memory for the response", do="ask another node")
             if copy.is_dropped:
-                raise NotFound("the response was deleted")
+                raise NotFound("the response was deleted", reason="deleted")
             if copy.journal.abort:
                 raise self._refusal(copy)
             if position < (end := self._readable(copy, position)):
