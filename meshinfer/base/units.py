@@ -38,6 +38,9 @@ _BYTES = re.compile(r"\s*([0-9]{1,18}(?:\.[0-9]{1,18})?)\s*([a-z]*)\s*", re.IGNO
 
 _PERCENT = re.compile(r"\s*([0-9]{1,3}(?:\.[0-9]{1,9})?)\s*%\s*", re.ASCII)
 
+LEAST_TIMED_SECONDS = 0.5
+"""A response that takes less time is shown without a speed, because a busy machine delivers its tokens in bursts."""
+
 
 def parse_bytes(text: str) -> int:
     """Bytes in `text`: `512MiB`, `8g`, `1.5 GB`.

@@ -49,6 +49,7 @@ from meshinfer.models.forms import pinned_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, card_to_json
 from meshinfer.wire.model_records import PRIVATE
+from meshinfer.wire.warning_topics import LASTING_TOPICS
 
 LOOK_SECONDS = 0.5
 """Interval for polling the mesh state while a client is connected.
@@ -159,13 +160,15 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
     }
     if key_id:
         return {"nodes": {card.node_id: {"name": card.name} for card in topology.nodes}, **shared}
+    own = topology.by_id.get(backend.node_id)
+    past = () if own and own.warning else LASTING_TOPICS
     return {
         "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
         "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
         "members": _members(backend.members(), clock_offset),
         "other_releases": {each["node_id"]: each for each in other_releases(backend)},
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
-        "warnings": {one.text: asdict(one) for one in backend.warnings()},
+        "warnings": {one.text: asdict(one) for one in backend.warnings() if one.topic not in past},
         **shared,
     }
 

@@ -64,7 +64,9 @@ class Metrics:
         self._cache_hits = self._counter("prefix_cache_hit_tokens", "Prompt tokens that came from the prefix cache")
         self._proposed = self._counter("draft_proposed_tokens", "Draft tokens that speculative decoding proposed")
         self._accepted = self._counter("draft_accepted_tokens", "Draft tokens that the model accepted")
-        self.failovers = self._counter("failovers", "Failovers, counted for each request that they interrupted")
+        self.failovers = self._counter(
+            "failovers", "Failovers and moves, counted for each request that they interrupted"
+        )
         self._first_token = Histogram(
             "meshinfer_time_to_first_token_seconds",
             "Time from the start of a session to its first token",

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId, digest_hex
+from meshinfer.base.units import LEAST_TIMED_SECONDS
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting
 
 KEPT_REQUESTS = 50
@@ -42,7 +43,10 @@ class RequestProgress:
     ended: float | None = None
     repairs: int = 0
     """Number of failovers during the response. All attempts between two tokens count as one failover."""
+    losses: int = 0
+    """Number of those failovers at which a laptop was away. The others were moves of the model, or restarts of a runner."""
     _repaired_at_token: int = field(default=-1, init=False)
+    _lost_at_token: int = field(default=-1, init=False)
     node_ids: tuple[NodeId, ...] = ()
     """The nodes that computed the latest token, in pipeline order."""
     waits_for: str = ""
@@ -63,6 +67,9 @@ class RequestProgress:
             case Waiting():
                 if event.phase == "repairing" and self._repaired_at_token != self.output_tokens:
                     self.repairs, self._repaired_at_token = self.repairs + 1, self.output_tokens
+                is_loss = event.phase == "repairing" and (event.interruption or event.waits_for)
+                if is_loss and self._lost_at_token != self.output_tokens:
+                    self.losses, self._lost_at_token = self.losses + 1, self.output_tokens
                 self.phase, self.phase_done, self.waits_for = event.phase, event.done, event.waits_for
             case Generated():
                 self.phase, self.phase_done, self.waits_for = "answering", 0.0, ""
@@ -83,7 +90,11 @@ class RequestProgress:
     def to_json(self, clock_offset: float) -> dict[str, Any]:
         """Return the request's progress as JSON. `clock_offset` is Unix time minus monotonic time."""
         speed = None
-        if self.first_token is not None and self.last_token is not None and self.last_token > self.first_token:
+        if (
+            self.first_token is not None
+            and self.last_token is not None
+            and self.last_token - self.first_token > LEAST_TIMED_SECONDS
+        ):
             speed = round((self.output_tokens - 1) / (self.last_token - self.first_token), 2)
         return {
             "model_id": self.model_id,
@@ -101,6 +112,7 @@ class RequestProgress:
             "tokens_per_second": speed,
             "seconds": None if self.ended is None else round(self.ended - self.started, 3),
             "repairs": self.repairs,
+            "losses": self.losses,
             "node_ids": list(self.node_ids),
             "helper_ids": list(self.helper_ids),
         }

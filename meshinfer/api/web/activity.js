@@ -17,7 +17,7 @@ const PHASES = {
   loading: "loading the model",
   queued: "queued",
   prefill: "processing the prompt",
-  repairing: "failover",
+  repairing: "choosing other nodes",
   answering: "generating",
   embedding: "computing",
 };
@@ -87,7 +87,7 @@ function Ended({ requests }) {
           <td data-label="Tokens">${one.prompt_tokens} in, ${one.output_tokens} out</td>
           <td data-label="First token">${one.first_token_seconds === null ? "–" : seconds(one.first_token_seconds)}</td>
           <td data-label="Speed">${one.tokens_per_second ? speed(one.tokens_per_second) : "–"}</td>
-          <td data-label="Result"><span class=${`tag ${tone}`}>${words}${one.error_code && `: ${one.error_code.replaceAll("_", " ")}`}</span>${one.repairs > 0 && html` <span class="tag">survived ${count(one.repairs, "loss", "losses")}</span>`}</td>
+          <td data-label="Result"><span class=${`tag ${tone}`}>${words}${one.error_code && `: ${one.error_code.replaceAll("_", " ")}`}</span>${one.losses > 0 && html` <span class="tag">survived ${count(one.losses, "loss", "losses")}</span>`}</td>
         </tr>`;
       })}</tbody>
     </table>

@@ -17,6 +17,8 @@ export const PHASES = {
   repairing: "Choosing other nodes",
 };
 
+// A busy machine delivers tokens in bursts, so a shorter time gives no speed. base/units.py has the same limit.
+const LEAST_TIMED_SECONDS = 0.5;
 const RECONNECTING = "Reconnecting";
 
 /**
@@ -55,9 +57,9 @@ export async function ask(body, signal, update, begun) {
   let paused = 0; // total pause in seconds, which is excluded from the speed
   let lost = {}; // the cause of the current pause, saved because the mesh may stop reporting it before the pause ends
   let { finish = null, names = null } = begun.stream ?? {}; // `names` are the nodes that computed the response
-  const stats = (leastSeconds) => {
+  const stats = () => {
     const spent = last - first - paused;
-    const speed = !isTimed ? (answer.stats?.speed ?? null) : spent > leastSeconds && tokens > 1 ? (tokens - 1) / spent : null;
+    const speed = !isTimed ? (answer.stats?.speed ?? null) : spent > LEAST_TIMED_SECONDS && tokens > 1 ? (tokens - 1) / spent : null;
     return { first: isResumed ? (begun.stats?.first ?? null) : first, tokens, speed, used };
   };
 
@@ -93,7 +95,7 @@ export async function ask(body, signal, update, begun) {
     paused += isPaused ? last - before : 0;
     isPaused = false;
     lost = {};
-    return { ...changes, stats: stats(0.2) };
+    return { ...changes, stats: stats() };
   };
   const ofEvent = (event) => {
     if (event.error) throw new ApiError(event.error.message, 200, event.error.code, event);
@@ -107,7 +109,7 @@ export async function ask(body, signal, update, begun) {
     if (event.usage) {
       tokens = event.usage.completion_tokens;
       used = event.usage.total_tokens;
-      changes.stats = stats(0);
+      changes.stats = stats();
     }
     return changes;
   };
@@ -126,6 +128,6 @@ export async function ask(body, signal, update, begun) {
     ...rerouted(answer, names ? finalRoute(answer.model, names) : currentRoute(answer.model)),
     phase: "",
     interruption: "",
-    stats: { ...stats(0), finish },
+    stats: { ...stats(), finish },
   });
 }

@@ -1,7 +1,7 @@
 // The section that shows the on-disk prefix cache by node and model, with buttons to clear, enable or disable it.
 
 import { call } from "./api.js";
-import { ago, bytes, count, shortModel } from "./format.js";
+import { ago, bytes, count, listed, shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeTime, useLive } from "./live.js";
@@ -72,10 +72,14 @@ function NodeCache({ node, isOwn, clear }) {
 }
 
 function Outcome({ nodes, unreached }) {
+  const staysOff = (state, until) => {
+    const names = nodes.filter((node) => node.state === state).map((node) => node.name);
+    return names.length > 0 ? ` It stays off on ${listed(names)}, until it is switched on ${until}.` : "";
+  };
   const hasCleared = nodes.some((node) => "freed_bytes" in node);
   const freed = nodes.reduce((sum, node) => sum + (node.freed_bytes ?? 0), 0);
   return html`<p class="notice" role="status">
-    ${hasCleared ? `Freed ${bytes(freed)} on ${count(nodes.length, "node")}.` : "Switched on."}
+    ${hasCleared ? `Freed ${bytes(freed)} on ${count(nodes.length, "node")}.` : `Switched on.${staysOff("off_for_mesh", "for all nodes")}${staysOff("off_for_node", "there")}`}
     ${unreached.map((node) => ` ${node.name} was not reached, and follows when it is back.`)}
   </p>`;
 }

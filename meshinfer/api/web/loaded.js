@@ -49,6 +49,7 @@ function Instance({ instance }) {
   const unloading = useAction();
   const loading = useAction();
   const sum = (field) => instance.seats.reduce((total, seat) => total + (seat[field] ?? 0), 0);
+  const isReserved = instance.seats.every((seat) => seat.promised_bytes); // Layers that wait for a lost laptop reserve nothing.
   const sessions = Math.max(...instance.seats.map((seat) => seat.sessions ?? 0));
   const [tone, words] = useInstanceState(instance);
   const unload = () => {
@@ -72,7 +73,7 @@ function Instance({ instance }) {
     <${Interruption} model=${model} />
     <${Layers} seats=${instance.seats} />
     <dl class="facts">
-      <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))} <small>of ${bytes(sum("promised_bytes"))} reserved</small></dd></div>
+      <div><dt>Memory</dt><dd>${bytes(sum("resident_bytes"))}${isReserved && html` <small>of ${bytes(sum("promised_bytes"))} reserved</small>`}</dd></div>
       <${Pool} placement=${instance.placement} />
       <div><dt>Running ${instance.placement.embedder ? "batches" : "requests"}</dt><dd>${sessions}</dd></div>
       <${Engines} seats=${instance.seats} texts=${instance.seats.map((seat) => seat.runs_on)} />

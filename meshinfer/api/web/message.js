@@ -82,7 +82,7 @@ function Question({ text }) {
 }
 
 function loss({ nodes, how = "lost" }) {
-  if (!nodes?.length) return "A part of the model stopped";
+  if (!nodes?.length) return "A part of the model moved or restarted";
   return `${listed(nodes)} ${how === "left" ? how : `${nodes.length > 1 ? "were" : "was"} ${how}`}`;
 }
 

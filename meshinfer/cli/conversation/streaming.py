@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from meshinfer.base.errors import MeshinferError, NoChatTemplate, PeerLost
-from meshinfer.base.units import format_seconds
+from meshinfer.base.units import LEAST_TIMED_SECONDS, format_seconds
 from meshinfer.cli.agent_client import events_in, get, given, instances_of, open_stream, post
 from meshinfer.cli.agents.agent_lookup import model_defaults, own_parameters, weights_of
 from meshinfer.cli.agents.instances import has_cache_for, has_engine, has_format, is_answering, kv_cache_note
@@ -30,8 +30,8 @@ from meshinfer.system.terminal import is_terminal
 # Interval for updates of the status line: smooth, and without noticeable load on the agent.
 _PROGRESS_SECONDS = 0.5
 
-# The failover notice. It names no cause, which could be a lost or leaving node, a crashed runner or a broken link.
-REPAIR = "a part of the model does not respond; the response is paused, and Ctrl-C cancels it …"
+# The failover notice. It names no cause, which could be a lost or leaving node, a crashed runner, a broken link or a move.
+REPAIR = "a part of the model is moving or does not respond; the response is paused, and Ctrl-C cancels it …"
 
 _INTERACTIVE = {"service_tier": "priority"}
 """The terminal sends this field, so that its requests are scheduled before those of scripts."""
@@ -111,7 +111,7 @@ class Answer:
             f"{self.completion_tokens} token{'' if self.completion_tokens == 1 else 's'}",
             f"first after {format_seconds(self.ttft_seconds)}",
         ]
-        if self.tokens_per_second:
+        if self.tokens_per_second and self.last_at - self.first_at > LEAST_TIMED_SECONDS:
             parts.append(f"then {self.tokens_per_second:.1f} tokens/s")
         if drafts := self.draft_tokens:
             source = " (MTP)" if drafts["proposed_by_mtp"] else ""

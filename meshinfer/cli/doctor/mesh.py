@@ -17,7 +17,7 @@ from meshinfer.cli.output.mesh_texts import (
 )
 from meshinfer.planning.reports.preview_texts import layers_lost
 from meshinfer.serving.reachability import allow_runners
-from meshinfer.wire.warning_topics import NETWORK_TOPICS, WarningTopic
+from meshinfer.wire.warning_topics import LASTING_TOPICS, NETWORK_TOPICS, WarningTopic
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.mesh_name import NameAnswer
@@ -28,13 +28,7 @@ _AWAY = {
     "distant": "is reached only by other nodes",
     "dead": "is lost",
 }
-_ON_CARDS = {
-    *NETWORK_TOPICS,
-    WarningTopic.BLOCKED_RUNNER,
-    WarningTopic.MESH_NAME,
-    WarningTopic.SMALL_PACKETS,
-    WarningTopic.ONE_COPY,
-}
+_ON_CARDS = {*LASTING_TOPICS, WarningTopic.BLOCKED_RUNNER}
 
 
 def findings(

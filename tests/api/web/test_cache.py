@@ -30,6 +30,9 @@ def test_the_cache_is_cleared_and_switched(start_node: Callable[..., Any], open_
         expect(clear).to_have_count(0)
         page.get_by_role("button", name="Switch off for all nodes").click()
         expect(page.get_by_text("off for the mesh")).to_have_count(2)
+        for switch in ("off", "on"):
+            page.get_by_role("button", name=f"Switch {switch} for this node").click()
+        expect(page.get_by_text("It stays off on laptop-0, until it is switched on for all nodes.")).to_be_visible()
         page.get_by_role("button", name="Switch on for all nodes").click()
         expect(page.get_by_text("off for the mesh")).to_have_count(0)
 

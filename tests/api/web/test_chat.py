@@ -50,7 +50,7 @@ def test_an_answer_is_formatted_and_its_markup_stays_text(
     with open_page(node) as page:
         _ask(page, "<script>alert(1)</script> hi")
         answer = page.get_by_role("article").last
-        expect(answer.get_by_text("tokens/s")).to_be_visible()
+        expect(answer.get_by_role("button", name="Try again")).to_be_visible()
         expect(page.get_by_role("article").first).to_have_text("<script>alert(1)</script> hi")
         expect(answer.get_by_text("Let me see.")).to_be_hidden()
         answer.get_by_text("Thought").click()  # it has no duration if the whole answer arrived at once
@@ -77,10 +77,10 @@ def test_a_person_sees_the_loading_and_that_an_answer_goes_on_after_a_loss(
         expect(answer.get_by_text("Loading the model")).to_be_visible()
         expect(answer.get_by_role("progressbar")).to_have_attribute("value", "0.5")
         node.run(load.set)
-        expect(answer.get_by_text("A part of the model stopped. The response will resume shortly.")).to_be_visible()
+        expect(answer.get_by_text("moved or restarted. The response will resume shortly.")).to_be_visible()
         node.run(pace.set)
         expect(answer.get_by_text("one two")).to_be_visible()
-        expect(answer.get_by_text("A part of the model stopped during this response. It resumed after")).to_be_visible()
+        expect(answer.get_by_text("moved or restarted during this response. It resumed after")).to_be_visible()
 
 
 def test_a_response_names_the_laptop_that_it_waits_for(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -311,7 +311,7 @@ def test_options_survive_news_that_arrive_while_they_are_typed(
             assert page.get_by_label(label).input_value() == text
         page.keyboard.press("Escape")
         _ask(page, "hello")
-        expect(page.get_by_role("article").last.get_by_text("tokens/s")).to_be_visible()
+        expect(page.get_by_role("article").last.get_by_role("button", name="Try again")).to_be_visible()
         assert node.backend.requests[0].sampling.temperature == 0.05
 
 

@@ -50,7 +50,7 @@ def test_a_response_that_another_tab_stops_is_called_stopped(node: Node, page: P
 
 
 def test_escape_closes_the_list_and_stops_a_repeated_response(node: Node, page: Page, screen: str):
-    say(node, page, "one", "A")
+    say(node, page, "one", "AB")
     expect(page.locator(".figures")).not_to_contain_text("tokens/s")  # it was too short to measure
     node.backend.script = Script(answer="abc", silent_after_tokens=1)
     button(page, "Try again").press("Enter")

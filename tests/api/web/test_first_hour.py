@@ -151,7 +151,7 @@ def chat(page: Page) -> None:
     message, answer = page.get_by_label("Message", exact=True), page.get_by_role("article").last
     message.fill("What is the capital of France?")
     message.press("Enter")
-    expect(answer).to_contain_text(re.compile(r"Paris.*tokens/s", re.DOTALL), timeout=LONG_MS)
+    expect(answer).to_contain_text(re.compile(r"Paris.*first token", re.DOTALL), timeout=LONG_MS)
     expect(button(page, "Send")).to_be_visible()
     message.fill("Write a long story about a laptop.")
     message.press("Enter")

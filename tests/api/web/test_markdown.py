@@ -103,7 +103,7 @@ def test_long_code_is_coloured_in_parts_and_stays_whole(start_node: Callable[...
     with open_page(node) as page:
         page.get_by_label("Message", exact=True).fill("Go")
         page.keyboard.press("Enter")
-        expect(page.get_by_role("article").last.get_by_text("tokens/s")).to_be_visible()
+        expect(page.get_by_role("article").last.get_by_role("button", name="Try again")).to_be_visible()
         expect(page.locator("pre .code-keyword")).to_have_count(80)
         expect(page.locator("pre .lines")).to_have_count(1)
         assert (

@@ -47,7 +47,7 @@ def test_repair_is_reported_once_on_stderr(agent: ScriptedAgent):
 
     assert result.stdout == "Paris.\n"
     # It is not known yet whether another node takes over: a crashed runner restarts on the same node.
-    assert result.stderr.count("a part of the model does not respond; the response is paused") == 1
+    assert result.stderr.count("a part of the model is moving or does not respond; the response is paused") == 1
 
 
 def test_notice_has_its_own_line_if_both_outputs_are_mixed(agent: ScriptedAgent):

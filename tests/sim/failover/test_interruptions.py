@@ -94,8 +94,8 @@ async def test_the_report_says_how_the_node_went(
         assert steps(cluster) == [("on_disk", state)]
         assert text in reports(cluster)[0].text
     warnings = [each.getMessage() for each in caplog.records if each.name.startswith("meshinfer.serving")]
-    # Only the node that goes warns, in its own log.
-    assert [each.startswith("could not hand over") for each in warnings] == ([] if how == "killed" else [True])
+    # Only a node that leaves warns, in its own log.
+    assert [each.startswith("could not hand over") for each in warnings] == ([True] if how == "left" else [])
 
 
 async def test_a_model_that_needs_the_node_says_how_long_it_waits(autojump_clock: MockClock) -> None:
