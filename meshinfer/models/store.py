@@ -124,10 +124,11 @@ class ModelStore:
         for parts in PartStore.of_all_gpus(self.root):
             for part in parts.all():
                 found[part.info.card.model_id] = found.get(part.info.card.model_id, 0) + part.size_bytes
-        for root in paths_like(self.root / ".partial", "*"):
-            if partial := PartialModel.found_in(root):
-                found[partial.model_id] = sum(sizes_below(root))
-        return found
+        return found | {each.model_id: sum(sizes_below(each.root)) for each in self.partials()}
+
+    def partials(self) -> list[PartialModel]:
+        """The directories of running and interrupted pulls."""
+        return [*filter(None, map(PartialModel.found_in, paths_like(self.root / ".partial", "*")))]
 
     def manifest(self, model_id: ModelId) -> Manifest | None:
         """The manifest of a stored model; None if it is not stored here.

@@ -164,9 +164,12 @@ class PullingApi(Endpoints):
 
     @route("GET", "/pulls", answer=PullsAnswer)
     async def _list(self, request: Request) -> Response:
-        """The running pulls, and those in the background that failed."""
+        """The running pulls, and those in the background that failed, and the interrupted ones."""
         del request
-        return JSONResponse({"pulls": [pull_json(pull) for pull in self._backend.pulls.all()]})
+        begun = await trio.to_thread.run_sync(ModelStore(self._settings.models_path).partials)
+        pulls = {pull.model_id: pull_json(pull) for pull in self._backend.pulls.all()}
+        interrupted = [each.model_id for each in begun if not (each.is_automatic or each.model_id in pulls)]
+        return JSONResponse({"pulls": [*pulls.values()], "interrupted": interrupted})
 
     @route("DELETE", "/pulls/{model:path}", answer=CancelledPull, query=_CancelQuery)
     async def _cancel(self, request: Request) -> Response:

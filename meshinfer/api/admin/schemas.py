@@ -355,6 +355,8 @@ class PullAnswer(TypedDict):
 
 class PullsAnswer(TypedDict):
     pulls: list[PullAnswer]
+    interrupted: list[str]
+    """The models of which a pull that no longer runs has left files on this node."""
 
 
 class CancelledPull(TypedDict):

@@ -2,11 +2,12 @@
 // shows whether each model fits this mesh.
 
 import { call } from "./api.js";
+import { chatWith } from "./chat.js";
 import { Fit } from "./fit.js";
 import { bytes, count, listed, shortModel } from "./format.js";
-import { html, said, useEffect, useState } from "./html.js";
+import { html, said, useEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { nodeName, useLive } from "./live.js";
+import { can, listedModels, nodeName, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 import { beginPull, Pull, unfinishedPulls } from "./pulls.js";
 
@@ -14,6 +15,7 @@ import { beginPull, Pull, unfinishedPulls } from "./pulls.js";
 // cache. Exact figures would require downloading the model's header.
 const MEMORY_PER_FILE_BYTE = 1.1;
 const WORKING_BYTES = 128 * 2 ** 20;
+const TYPING_MS = 700; // A typed name is looked up on the hub after this pause.
 const HUB_SEARCH = "https://huggingface.co/models?pipeline_tag=text-generation&sort=downloads&search=";
 
 /**
@@ -54,6 +56,15 @@ function matches(words, text) {
 /** Sort key: usable models come first, starting with those that need no download and then the suggested one. */
 const rank = (one) => (one.problem || !one.fit.runs ? 4 : one.program ? 0 : one.isSuggested ? 1 : isCompromise(one) ? 3 : 2);
 
+/** The forms of a repository of the hub, with their sizes. An embedding model has no choice of forms, but has a preview. */
+async function describe(name, signal) {
+  const ask = (path, query) => call("GET", `${path}?${new URLSearchParams(query)}`, undefined, signal);
+  const { forms } = await ask("models/forms", { model: name });
+  if (forms.length > 0) return forms.map((one) => ({ ...one, typed: !one.reduced_bits && name }));
+  const { download, previews: [best] } = await ask("instance/previews", { model_id: name });
+  return [{ alias: name, typed: name, model_id: best.model_id ?? name, size_bytes: download?.file_bytes ?? 0, about: "" }];
+}
+
 export function Catalogue() {
   const live = useLive();
   const [known, setKnown] = useState([]);
@@ -61,7 +72,7 @@ export function Catalogue() {
   const [forms, setForms] = useState({}); // the form (MLX or GGUF) that a pull would choose, by alias
   const [found, setFound] = useState([]); // the models in other programs' stores
   const [words, setWords] = useState("");
-  const [offered, setOffered] = useState([]); // smaller quantisations offered for a repository that the user typed
+  const [offered, setOffered] = useState([]); // the forms of a repository that the user typed
   const listing = useAction();
   const getting = useAction();
   useEffect(() => {
@@ -98,29 +109,39 @@ export function Catalogue() {
     return () => asking.abort();
   }, [meshState, unpriced]);
 
+  const stored = listedModels();
   const inForms = known.map((one) => ({ ...one, ...forms[one.alias], isSuggested: one.alias === suggested }));
   const offers = [...found, ...inForms.filter((one) => !found.some(({ model_id: id }) => id === one.model_id))]
     .filter(isShown)
     .concat(offered)
-    .filter((one) => !live.models[one.model_id])
+    .filter((one) => !stored[one.model_id])
     .map((one) => ({ ...one, fit: fitOf(one, live) }))
     .sort((one, other) => rank(one) - rank(other) || one.size_bytes - other.size_bytes);
-  const others = unfinishedPulls(live).filter((id) => !live.models[id] && !offers.some((one) => one.model_id === id));
-  const isName = /^\S+\/\S+$/.test(name) && offered.length === 0 && !offers.some((one) => one.model_id.toLowerCase() === name.toLowerCase());
+  const others = unfinishedPulls(live).filter((id) => !stored[id] && !offers.some((one) => one.model_id === id));
+  const about = (id) => inForms.filter((one) => one.model_id === id || one.fallback_id === id).map((one) => one.alias);
+  const held = name ? Object.keys({ ...stored, ...live.own_models }).filter((id) => matches(name, `${id} ${about(id).join(" ")}`)) : [];
+  const isListed = [...found, ...inForms, ...Object.values(stored)].some((one) => one.model_id.toLowerCase() === name.toLowerCase());
+  const isName = /^\S+\/\S+$/.test(name) && !isListed;
+  const asking = useRef(null);
+  const lookUp = () => {
+    asking.current?.abort();
+    const { signal } = (asking.current = new AbortController());
+    getting.run(() => describe(name, signal).then((all) => signal.aborted || setOffered(all), (error) => signal.aborted || Promise.reject(error)));
+  };
+  useEffect(() => {
+    const timer = isName && held.length + offers.length === 0 && setTimeout(lookUp, TYPING_MS);
+    return () => {
+      clearTimeout(timer);
+      asking.current?.abort();
+    };
+  }, [name]);
   const submit = (event) => {
     event.preventDefault();
-    if (!/^\S+\/\S+$/.test(name)) return;
-    getting.run(async () => {
-      // Ignore a failed lookup of the repository, because the pull below reports the error.
-      const answer = await call("GET", `models/forms?${new URLSearchParams({ model: name })}`).catch(() => ({ forms: [] }));
-      const smaller = answer.forms.filter((one) => one.reduced_bits);
-      setOffered(smaller);
-      if (smaller.length === 0) await beginPull(name).then(() => setWords(""));
-    });
+    if (isName) lookUp();
   };
   const type = (event) => {
     setWords(event.target.value);
-    setOffered([]);
+    if (event.target.value.trim() !== name) setOffered([]);
     getting.clear();
   };
   const refused = getting.failure?.error.status < 500 && getting.failure.error.status > 0;
@@ -129,16 +150,21 @@ export function Catalogue() {
     <form class="search" role="search" onSubmit=${submit}>
       <${Icon} name="search" />
       <input type="search" aria-label="Search models" placeholder="Search, or type owner/name" autocapitalize="off" spellcheck=${false} value=${words} onInput=${type} />
-      ${isName && html`<button class="primary" aria-label=${`Download ${name}`} disabled=${getting.busy}><${Icon} name="download" />Download</button>`}
+      ${isName && offered.length === 0 && html`<button disabled=${getting.busy}>${getting.busy ? "Looking up …" : "Look up"}</button>`}
     </form>
-    <${Problem} ...${getting.failure} fix=${refused ? { label: "Show all models", act: () => type({ target: { value: "" } }) } : undefined} />
+    <${Problem} ...${getting.failure} fix=${refused ? { label: "Show all models", act: () => type({ target: { value: "" } }) } : undefined}
+      advice=${getting.failure?.error.code !== "model_not_found" && html`<button type="button" onClick=${() => getting.run(() => beginPull(name))}>Download it without a preview</button>`} />
     <${Problem} ...${listing.failure} />
     <ul class="offers" aria-label="Models to download">
+      ${held.map((id) => html`<li key=${`held ${id}`}>
+        <div><h3>${shortModel(id)}</h3><p class="hint">already on this mesh</p></div>
+        ${can(id, "completion") && html`<a class="button get" href=${chatWith(id)}><${Icon} name="chat" />Chat</a>`}
+      </li>`)}
       ${others.map((id) => html`<li key=${id}><h3>${shortModel(id)}</h3><div class="row get"><${Pull} model=${id} label="Download" /></div></li>`)}
       ${offers.map((one) => html`<${Offer} key=${`${one.alias} ${one.model_id}`} model=${one} live=${live} />`)}
     </ul>
     <p class="hint">
-      ${name && !isName && offers.length === 0 ? "No model in the list matches. " : "Speeds and what fits are predictions. "}
+      ${name && !isName && held.length + offers.length === 0 ? "No model in the list matches. " : "Speeds and what fits are predictions. "}
       <a href=${HUB_SEARCH + encodeURIComponent(name)} target="_blank" rel="noopener noreferrer">Search Hugging Face</a>${" "}
       for more, and paste a model's name or address above. MLX and GGUF models work; owner/name:Q8_0 selects a quantisation.
     </p>
@@ -172,7 +198,7 @@ function Offer({ model, live }) {
     <span class=${`tag ${runs && !isCompromise(model) ? "good" : ""}`}>${runs ? `${how} ${ids.length > 1 ? "across" : "on"} ${where}` : `Needs ${lacking ? `${bytes(lacking)} ` : ""}more memory`}</span>
     <div class="row get">
       ${isOnHub && html`<button type="button" class="quiet only-wide" aria-expanded=${open} onClick=${() => setOpen(!open)}>How fast?</button>`}
-      <${Pull} model=${model.model_id} alias=${isNamed && model.alias} label=${label} spread=${spread} />
+      <${Pull} model=${model.model_id} alias=${model.typed || (isNamed && model.alias)} label=${label} spread=${spread} />
     </div>
     ${(open || model.offer) && model.note && html`<p class="hint">${said(model.note)}</p>`}
     ${open && html`<${Fit} model=${model} canLoad=${false} onDone=${() => setOpen(false)} />`}

@@ -4,7 +4,7 @@ import { shortModel } from "./format.js";
 import { html, useEffect, useRef } from "./html.js";
 import { Icon } from "./icons.js";
 import { stateOf } from "./layers.js";
-import { can, capabilitiesOf, liveState, useLive, weightsOf } from "./live.js";
+import { can, capabilitiesOf, listedModels, liveState, useLive, weightsOf } from "./live.js";
 
 /**
  * Return the models to offer in a chat, by id. These are the chat-capable ones among the stored `models`, the
@@ -12,7 +12,7 @@ import { can, capabilitiesOf, liveState, useLive, weightsOf } from "./live.js";
  */
 export function chatModels(models) {
   const own = Object.entries(liveState().own_models).filter(([, one]) => models[one.model_id]);
-  const listed = Object.entries(models).filter(([id]) => !own.some(([, one]) => one.model_id === id && one.hides_weights));
+  const listed = Object.entries(listedModels(models));
   const named = own.map(([name, one]) => [name, { ...models[one.model_id], model_id: name }]);
   const found = Object.entries(liveState().found).filter(([id]) => !models[id]);
   return Object.fromEntries([...found, ...listed, ...named].filter(([id]) => can(id, "completion")));

@@ -90,6 +90,12 @@ export function weightsOf(model) {
   return state.own_models[model]?.model_id ?? model;
 }
 
+/** The stored `models` without the deleted ones whose weights stay only for user-defined models. */
+export function listedModels(models = state.models) {
+  const hidden = Object.values(state.own_models).filter((one) => one.hides_weights);
+  return Object.fromEntries(Object.entries(models).filter(([id]) => !hidden.some((one) => one.model_id === id)));
+}
+
 /** What a model does, such as `completion`, `vision`, `embedding` or `rerank`. Empty if that is unknown. */
 export function capabilitiesOf(model) {
   return capabilities.get(weightsOf(model))?.names ?? [];

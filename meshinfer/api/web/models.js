@@ -7,25 +7,26 @@ import { Fit } from "./fit.js";
 import { bytes, shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { can, capabilitiesOf, nodeName, useLive } from "./live.js";
+import { can, capabilitiesOf, listedModels, nodeName, useLive } from "./live.js";
 import { Loaded } from "./loaded.js";
 import { OwnModels } from "./own_models.js";
 import { Problem, useAction } from "./problem.js";
-import { Pull } from "./pulls.js";
+import { Pull, useInterruptedPulls } from "./pulls.js";
 
 const TAGS = { vision: "takes images", embedding: "embeddings", rerank: "reranker" };
 
 export function Models() {
-  const { models } = useLive();
+  const live = useLive();
+  useInterruptedPulls(live);
   const [deleted, setDeleted] = useState(null);
-  const held = Object.values(models).sort((one, other) => one.model_id.localeCompare(other.model_id));
+  const held = Object.values(listedModels()).sort((one, other) => one.model_id.localeCompare(other.model_id));
   return html`<div class="page">
     <h1>Models</h1>
     ${(deleted?.remains || deleted?.weights_kept_for) && html`<${Remains} ...${deleted} dismiss=${() => setDeleted(null)} />`}
+    ${Object.keys(live.models).length > 0 && html`<${Loaded} />`}
     ${
       held.length > 0 &&
-      html`<${Loaded} />
-      <section>
+      html`<section>
         <h2>On this mesh</h2>
         <ul class="cards">${held.map((model) => html`<${Held} key=${model.model_id} model=${model} onDeleted=${setDeleted} />`)}</ul>
       </section>`

@@ -5,15 +5,15 @@ import { chatWith } from "./chat.js";
 import { shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { can, useLive } from "./live.js";
+import { can, listedModels, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 
 const THINKING = { "": "model default", true: "on", false: "off", low: "low", medium: "medium", high: "high", xhigh: "xhigh", max: "max" };
 
 export function OwnModels({ onDeleted }) {
-  const { own_models: own, models } = useLive();
+  const { own_models: own } = useLive();
   const [isOpen, setOpen] = useState(false);
-  const ids = Object.keys(models).sort();
+  const ids = Object.keys(listedModels()).sort();
   const from = ids.find((id) => can(id, "completion")) ?? ids[0];
   if (!from && Object.keys(own).length === 0) return null;
   return html`<section>
@@ -54,7 +54,7 @@ function Own({ name, weights, onDeleted }) {
  * The form for a user-defined model. `start` holds the initial /api/create fields; those not shown are saved unchanged.
  */
 function Form({ start, onDone }) {
-  const { own_models: own, models } = useLive();
+  const { own_models: own } = useLive();
   const { temperature = "", think = "", ...others } = start.parameters ?? {};
   const [values, setValues] = useState({ model: start.model ?? "", from: start.from, system: start.system ?? "", temperature: `${temperature}`, think: `${think}` });
   const { run, busy, failure } = useAction();
@@ -72,7 +72,7 @@ function Form({ start, onDone }) {
   };
   return html`<form class="own-form" onSubmit=${save}>
     <label>Name<input required readonly=${Boolean(start.model)} placeholder="clerk" autocapitalize="off" spellcheck=${false} ...${field("model")} /></label>
-    <label>Weights<select ...${field("from")}>${Object.keys(models).sort().map((id) => html`<option key=${id} value=${id}>${id}</option>`)}</select></label>
+    <label>Weights<select ...${field("from")}>${Object.keys({ ...listedModels(), [start.from]: true }).sort().map((id) => html`<option key=${id} value=${id}>${id}</option>`)}</select></label>
     <label class="wide">System prompt<textarea rows="4" dir="auto" placeholder="You answer for the town library." ...${field("system")} /></label>
     <label>Temperature<input type="number" min="0" max="10" step="any" placeholder="model default" ...${field("temperature")} /></label>
     <label>Thinking<select ...${field("think")}>${Object.entries(THINKING).map(([value, label]) => html`<option key=${value} value=${value}>${label}</option>`)}</select></label>

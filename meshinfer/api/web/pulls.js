@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { bytes, percent, seconds, shortModel } from "./format.js";
-import { html } from "./html.js";
+import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { nodeName, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
@@ -10,10 +10,24 @@ import { Problem, useAction } from "./problem.js";
 const path = (model) => `pulls/${model.split("/").map(encodeURIComponent).join("/")}`;
 
 /**
- * The downloads that were paused on this page, by model. An entry becomes null when its download is deleted or resumed.
+ * The downloads that were paused or interrupted, by model. An entry becomes null when its download is deleted or resumed.
  * Resuming starts a new pull, which reuses the partial files.
  */
 const paused = new Map();
+
+/** Ask the node for the downloads that an earlier page, a command or a restart has interrupted. */
+export function useInterruptedPulls({ connection, pulls }) {
+  const [, redraw] = useState(0);
+  useEffect(() => {
+    const asking = new AbortController();
+    const keep = ({ interrupted }) => {
+      for (const model of interrupted) paused.set(model, true);
+      redraw((count) => count + 1);
+    };
+    if (connection === "open") call("GET", "pulls", undefined, asking.signal).then(keep, () => {});
+    return () => asking.abort();
+  }, [connection, Object.keys(pulls).join()]);
+}
 
 /** Model → `[node id, transfer]` pairs for downloads by other nodes, or by CLI commands on this node. */
 function otherTransfers({ nodes, nodeId, pulls }) {
@@ -26,7 +40,7 @@ function otherTransfers({ nodes, nodeId, pulls }) {
   return found;
 }
 
-/** The models that some node is downloading, or whose download was paused on this page. */
+/** The models that some node is downloading, or whose download was paused. */
 export function unfinishedPulls(live) {
   return Object.keys({ ...otherTransfers(live), ...live.pulls, ...Object.fromEntries(paused) });
 }
@@ -55,7 +69,8 @@ export function Pull({ model, label, spread, alias }) {
     if (paused.has(model)) paused.set(model, null);
     run(() => beginPull(pausedPull || !alias ? model : alias, spread));
   };
-  const pausedPull = pull ? null : paused.get(model);
+  const others = otherTransfers(live)[model] ?? [];
+  const pausedPull = pull || others.some(([id]) => id === live.nodeId) ? null : paused.get(model);
   const pause = () => {
     paused.set(model, pull);
     act("DELETE", path(model));
@@ -65,14 +80,13 @@ export function Pull({ model, label, spread, alias }) {
   const unfinished = spread && !live.models[model] ? path(model).replace("pulls", "models") : `${path(model)}?discard=true`;
   const forget = () => run(() => call("DELETE", unfinished).finally(() => paused.set(model, null)));
   const next = pausedPull ? "Continue" : label;
-  const others = otherTransfers(live)[model] ?? [];
   return html`
     ${others.map(
       ([id, transfer]) => html`<${Progress} key=${id} node=${nodeName(id)} pull=${transfer}
         onCancel=${() => act("DELETE", `${path(model)}?node=${encodeURIComponent(id)}`)} />`,
     )}
     ${pull && !pull.failure && html`<${Progress} pull=${pull} onCancel=${pause} stop="Pause" />`}
-    ${pull?.notes?.length > 1 && html`<p class="hint">${pull.notes.at(-1)}</p>`}
+    ${pull?.notes?.length > 1 && html`<p class="hint">${said(pull.notes.at(-1))}</p>`}
     ${!pull && html`<button type="button" onClick=${begin} aria-label=${`${next} ${shortModel(model)}`}><${Icon} name="download" />${next}</button>`}
     ${pausedPull && html`<button type="button" class="quiet" onClick=${forget}><${Icon} name="trash" />Delete the partial download</button>`}
     ${failure ? html`<${Problem} ...${failure} model=${model} />` : pull?.failure && html`<${Failed} pull=${pull} retry=${begin} dismiss=${() => act("DELETE", path(model))} />`}
