@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from typing import Any
 
 CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202d\u202e\ud800-\udfff]")
 """Matches terminal control characters, bidirectional overrides, and surrogates, which cannot be encoded.
@@ -25,6 +27,11 @@ def printable_line(text: str, replacement: str = "\ufffd") -> str:
 
 def is_printable_line(text: str) -> bool:
     return printable_line(text) == text
+
+
+def batch_name(batch: Mapping[str, Any]) -> str:
+    """What users call a batch object: the name of its input, which `meshinfer batch` sends, or else its id."""
+    return printable_line((batch.get("metadata") or {}).get("name") or batch["id"])
 
 
 def with_masked_login(address: str) -> str:

@@ -128,6 +128,8 @@ class NeedingBatch(TypedDict):
     """A running batch that will load a model again, and the command that ends it. Another's id is its handle."""
 
     batch_id: str
+    name: str
+    """The name of its input file if the caller has sent it with one, and otherwise `batch_id`."""
     command: str
 
 

@@ -10,6 +10,7 @@ import trio
 from meshinfer.api.admin.schemas import NeedingBatch
 from meshinfer.api.backend import Backend
 from meshinfer.api.batches.objects import batch_as_seen, models_needed_by
+from meshinfer.base.display import batch_name
 from meshinfer.base.errors import PeerLost, Refused, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import format_list
@@ -40,8 +41,11 @@ async def _batches_with(backend: Backend, matches: Callable[[dict[str, str]], bo
     with suppress(PeerLost):  # this node has just started, and has not met the others yet
         summaries = await backend.batches.listed("", DataRights.PROGRESS)
     needing = (each for each in summaries if matches(models_needed_by(each)))
-    batch_ids = [batch_as_seen(each, backend.batches.rights(each.header, ""))["id"] for each in needing]
-    return [{"batch_id": each, "command": f"meshinfer batch cancel {each}"} for each in batch_ids]
+    batches = (batch_as_seen(each, backend.batches.rights(each.header, "")) for each in needing)
+    return [
+        {"batch_id": each["id"], "name": batch_name(each), "command": f"meshinfer batch cancel {each['id']}"}
+        for each in batches
+    ]
 
 
 def waiting_requests(backend: Backend, model_id: str) -> Refused | None:
@@ -77,9 +81,9 @@ async def require_unneeded_name(backend: Backend, name: str, is_lost: Callable[[
 
 def _refuse_for(batches: list[NeedingBatch], model: str) -> None:
     if batches:
-        names, commands = (format_list(map(each.format_map, batches)) for each in ("{batch_id}", "`{command}`"))
+        names, commands = (format_list(map(each.format_map, batches)) for each in ("{name}", "`{command}`"))
         raise Refused(
-            f"{model} is needed by {names}",
+            f"{model} is needed by the batch {names}",
             do=f"wait for the end, or run {commands}",
             reason="needed_by_batch",
         )

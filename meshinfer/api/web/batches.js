@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { ago, count, seconds, shortModel } from "./format.js";
-import { html, useState } from "./html.js";
+import { html, said, useState } from "./html.js";
 import { nodeTime } from "./live.js";
 import { usePolled } from "./polling.js";
 import { Problem, useAction } from "./problem.js";
@@ -56,7 +56,7 @@ function Batch({ batch, cancel }) {
     </div>
     ${status in RUNNING && total > 0 && html`<progress value=${done / total} aria-label="Finished requests" />`}
     <p>${facts.filter(Boolean).join(" · ")} <small>${shortModel(batch.model ?? "")} · started ${ago(batch.created_at, nodeTime())}</small></p>
-    ${note && html`<p class="hint">${note}</p>`}
+    ${note && html`<p class="hint">${said(note)}</p>`}
   </li>`;
 }
 

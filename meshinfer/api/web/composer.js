@@ -129,7 +129,7 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
         ? html`<button class="round" type="button" aria-label="Stop" title="Stop (Esc)" onClick=${onStop}>
           <${Icon} name="stop" />
         </button>`
-        : html`<button class="round primary" aria-label="Send" title=${HAS_KEYBOARD ? "Send (Enter)" : "Send"} disabled=${disabled || isRefused || !(text.trim() || hasAdded)}>
+        : html`<button class="round primary" aria-label="Send" title=${isRefused ? "Correct or remove the refused file first" : HAS_KEYBOARD ? "Send (Enter)" : "Send"} disabled=${disabled || isRefused || !(text.trim() || hasAdded)}>
           <${Icon} name="send" />
         </button>`
     }

@@ -141,7 +141,7 @@ function Plan({ plan }) {
       <${Pool} placement=${plan.placement} />
       <${Engines} seats=${plan.seats} texts=${plan.runs_on} />
     </dl>
-    ${plan.on_disk && html`<p class="hint">${plan.on_disk}</p>`}
+    ${plan.on_disk && html`<p class="hint">${said(plan.on_disk)}</p>`}
     <p class="hint">${said(plan.reason)}</p>
   </div>`;
 }

@@ -16,12 +16,15 @@ export function Keys() {
   const [{ keys }, setAnswer] = useState({ keys: [] });
   const [name, setName] = useState("");
   const [outcome, setOutcome] = useState(null); // the API's response to the last key creation or removal
+  const [made, setMade] = useState([]); // the new keys, whose secrets the node does not show again
   const { run, busy, failure } = useAction();
   usePolled("keys", setAnswer, outcome);
   const add = (event) => {
     event.preventDefault();
     run(async () => {
-      setOutcome(await call("POST", "keys", { name }));
+      const key = await call("POST", "keys", { name });
+      setOutcome(key);
+      setMade((known) => [key, ...known]);
       setName("");
     });
   };
@@ -33,8 +36,10 @@ export function Keys() {
         setOutcome(await call("DELETE", path));
       } catch (error) {
         if (error.reason !== "has_data") throw error;
-        if (confirm(`${error.summary[0].toUpperCase()}${error.summary.slice(1)}. Remove it anyway?`)) setOutcome(await call("DELETE", `${path}?delete_data=true`));
+        if (!confirm(`${error.summary[0].toUpperCase()}${error.summary.slice(1)}. Remove it anyway?`)) return;
+        setOutcome(await call("DELETE", `${path}?delete_data=true`));
       }
+      setMade((known) => known.filter((one) => one.name !== key));
     });
   };
   return html`<section class="keys">
@@ -53,7 +58,7 @@ export function Keys() {
       <button disabled=${busy}><${Icon} name="plus" />Add a key</button>
     </form>
     <${Problem} error=${failure?.error} fix=${false} />
-    ${outcome?.key && html`<${NewKey} made=${outcome} />`}
+    ${made.map((one) => html`<${NewKey} key=${one.key} made=${one} />`)}
     ${outcome?.unreached?.length > 0 && html`<p class="notice" role="status">It still works at ${listed(outcome.unreached)}, until that is in contact with the mesh again.</p>`}
   </section>`;
 }

@@ -58,8 +58,8 @@ function Instance({ instance }) {
     unloading.run(async () => {
       const { needed_by: batches = [], warning } = await call("DELETE", `instance/${instance.instance_id}`);
       // This card disappears with the instance, so it cannot show the notice.
-      if (batches.length) alert(`A batch needs this model, and will load it again. To end that, run ${listed(batches.map((batch) => batch.command))}`);
-      if (warning) alert(warning);
+      if (batches.length) alert(`The batch ${listed(batches.map((batch) => batch.name))} needs this model, and will load it again. To end that, run ${listed(batches.map((batch) => batch.command))}`);
+      if (warning) alert(warning.replaceAll("`", ""));
     });
   };
   const model = instance.model_id;

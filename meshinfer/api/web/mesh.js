@@ -119,7 +119,7 @@ function Away() {
         const [tone, words] = AWAY[member.state] ?? ["", member.state];
         return html`<li class="card" key=${id}>
           <h3>${nodeName(id)} <span class=${`tag ${tone}`}>${words}</span></h3>
-          <p>${member.cause} <small>${ago(member.since, nodeTime())}</small></p>
+          <p>${said(member.cause)} <small>${ago(member.since, nodeTime())}</small></p>
         </li>`;
       })}
       ${blocked.map(

@@ -41,7 +41,7 @@ export function Message({ message, writing, isReplaced, again, goOn, edit, show,
   return html`<article class=${classes} aria-label=${`Response from ${shortModel(message.model)}`}>
     ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}. Documents and images stay.</p>`}
     ${message.lostImages?.length > 0 && html`<p class="event">This browser no longer has ${listed(message.lostImages)}, so the model did not get it.</p>`}
-    ${(message.warnings ?? []).map((warning) => html`<p class="event">Warning: ${warning}</p>`)}
+    ${(message.warnings ?? []).map((warning) => html`<p class="event">${said(`Warning: ${warning}`)}</p>`)}
     ${message.reasoning && html`<${Reasoning} message=${message} writing=${writing} />`}
     ${message.content && html`<${Formatted} text=${message.content} isGrowing=${writing} />`}
     ${writing && (message.phase || !(message.content || message.reasoning)) && html`<${Waiting} message=${message} />`}

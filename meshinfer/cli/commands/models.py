@@ -14,6 +14,7 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from meshinfer.base.display import batch_name
 from meshinfer.base.errors import BadInput, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
 from meshinfer.base.units import format_bytes
@@ -498,7 +499,7 @@ def _require_no_batch(api: str, api_key: str, model: str, model_id: str) -> None
     for batch in running_batches(api, api_key):
         if model_id in batch.get("model_ids", ()):
             raise Refused(
-                f"{model} is needed by {batch['id']}",
+                f"{model} is needed by the batch {batch_name(batch)}",
                 do=f"wait for the end, or run `meshinfer batch cancel {batch['id']}`",
             )
 

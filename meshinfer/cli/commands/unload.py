@@ -94,9 +94,9 @@ def unload(
 
 
 def _name_work(answers: Sequence[Mapping[str, Any]]) -> None:
-    commands = {each["batch_id"]: each["command"] for answer in answers for each in answer.get("needed_by", ())}
-    for batch_id, command in commands.items():
-        err.print(f"The batch {batch_id} needs it, and will load it again.", style="yellow", soft_wrap=True)
+    commands = {each["command"]: each["name"] for answer in answers for each in answer.get("needed_by", ())}
+    for command, name in commands.items():
+        err.print(f"The batch {printable(name)} needs it, and will load it again.", style="yellow", soft_wrap=True)
         err.print_command(f"To end that batch: {command}")
     for warning in sorted({answer["warning"] for answer in answers if "warning" in answer}):
         warn(printable(warning))

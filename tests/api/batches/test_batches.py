@@ -219,7 +219,7 @@ async def test_one_line_waits_for_all_and_commands_name_its_batch(tmp_path: Path
         assert (refused.status_code, refused.json()["command"]) == (409, command)
         for path in (f"/instance/{backend.instances()[0].instance_id}", f"/loads/{MODEL}"):
             answer = (await server.http("DELETE", path)).json()
-            assert answer["needed_by"] == [{"batch_id": batch.id, "command": command}]
+            assert answer["needed_by"] == [{"batch_id": batch.id, "name": batch.id, "command": command}]
 
         assert len({each.session_id for each in backend.requests}) <= 1 + 2 * job.LINES_AT_ONCE
         backend.script = Script()

@@ -285,7 +285,8 @@ def test_a_dropped_file_and_a_long_pasted_text_are_sent_with_the_question(
         assert not _hand_over(page, "paste", text="word " * 2000)
         added = page.get_by_role("list", name="Files").get_by_role("listitem")
         expect(added).to_have_count(2)
-        page.get_by_role("button", name="Remove Pasted text 1").click()
+        for name in ("Pasted text 1", "photo.png"):
+            page.get_by_role("button", name=f"Remove {name}").click()
         page.get_by_label("Message", exact=True).fill("What is in it?")
         page.reload()  # nothing is lost
         expect(added).to_have_text(["<b>.txt 8 B of text"])

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -22,6 +23,7 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.models.catalogue import CHOICES
+from meshinfer.models.store import ModelStore
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT
 from meshinfer.topology.card import TransferReport
 from meshinfer.transport.home_secret import provide_secret
@@ -81,10 +83,11 @@ def test_a_model_is_loaded_and_unloaded(
         (changed,) = node.backend.instances()
         assert changed.placement.context_tokens == 1024
         expect(page.get_by_text(f"{changed.placement.pool_tokens:,} tokens")).to_be_visible()
-        batch = {"batch_id": "batch_1", "command": "meshinfer batch cancel batch_1"}
+        batch = {"batch_id": "batch_1", "name": "reviews.csv", "command": "meshinfer batch cancel batch_1"}
         monkeypatch.setattr("meshinfer.api.admin.instances.batches_needing", AsyncMock(return_value=[batch]))
         with page.expect_event("dialog") as notice:
             page.get_by_role("button", name="Unload").click()
+        assert notice.value.message.startswith("The batch reviews.csv needs")
         assert notice.value.message.endswith(f"will load it again. To end that, run {batch['command']}")
         expect(page.get_by_text("No model is loaded.")).to_be_visible()
 
@@ -185,13 +188,60 @@ def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..
             page.get_by_role("button", name="Delete the partial download").click()
         assert discarded.value.ok
         expect(page.get_by_role("button", name="Download Llama-3.2-1B-Instruct-4bit")).to_be_visible()
+        form = {
+            "alias": "owner/another",
+            "model_id": "owner/another",
+            "size_bytes": 12 * MIB,
+            "about": "",
+            "form": "mlx",
+        }
+        page.route("**/models/forms?model=owner*", lambda route: route.fulfill(json={"forms": [form]}), times=1)
         page.get_by_label("Search models").fill("owner/another")
-        page.keyboard.press("Enter")
+        expect(page.get_by_role("list", name="Models to download")).to_contain_text(re.compile("12.0 MiB.*Fits on"))
+        page.get_by_role("button", name="Download another").click()
         expect(page.get_by_text("50 % · 6.0 MiB of 12.0 MiB")).to_be_visible()
         node.run(arrive.set)
         page.get_by_role("button", name="Delete another").click()
         expect(page.get_by_role("button", name="Delete another")).to_have_count(0)
         assert [entry.model_id for entry in node.backend.models()] == ["fake/tiny"]
+
+
+def test_an_interrupted_download_is_listed(
+    start_node: Callable[..., Any], open_page: Callable[..., Any], tmp_path: Path
+):
+    partial = ModelStore(tmp_path / "models").partial(ModelId("owner/half"))
+    partial.begin("hub")
+    with open_page(start_node(), "#/models") as page:
+        expect(page.get_by_role("button", name="Continue half")).to_be_visible()
+        page.get_by_role("button", name="Delete the partial download").click()
+        expect(page.get_by_role("button", name="Continue half")).to_have_count(0)
+    assert not partial.root.exists()
+
+
+def test_a_model_that_has_lost_a_laptop_claims_no_reservation(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node()
+    httpx.post(f"{node.url}/instance", json={"model_id": "fake/tiny"}, trust_env=False)
+    (ready,) = node.backend.instances()
+    cut = tuple(replace(report, promised_bytes=0) for report in ready.reports)
+    node.backend.instances = lambda: (replace(ready, state="broken", reports=cut),)
+    with open_page(node, "#/models") as page:
+        expect(page.get_by_role("definition").first).to_have_text("1.0 MiB")
+
+
+@pytest.mark.parametrize(("waits_for", "tags"), [("", 0), ("ben", 1)])
+def test_a_move_is_no_loss(start_node: Callable[..., Any], open_page: Callable[..., Any], waits_for: str, tags: int):
+    node = start_node()
+    pace = node.run(trio.Event)
+    node.backend.script = Script(answer="abc", pace=pace, pause="repairing", waits_for=waits_for)
+    ask = {"model": "fake/tiny", "messages": [{"role": "user", "content": "hello"}]}
+    with open_page(node, "#/activity") as page, ThreadPoolExecutor(1) as program:
+        program.submit(httpx.post, f"{node.url}/v1/chat/completions", json=ask, timeout=30, trust_env=False)
+        expect(page.get_by_role("listitem")).to_contain_text("1 out")
+        node.run(pace.set)
+        expect(page.get_by_text("complete", exact=True)).to_be_visible()
+        assert page.get_by_text("survived 1 loss").count() == tags
 
 
 def test_the_search_shows_at_once_what_fits(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -208,6 +258,8 @@ def test_the_search_shows_at_once_what_fits(start_node: Callable[..., Any], open
         expect(offers).to_have_count(1)
         node.run(lambda: node.backend.set_card(NodeId("12D3KooWFakeD"), name="big", memory_usable_bytes=64 * GIB))
         expect(offers).to_contain_text("Fits on big")
+        search.fill("fake/TIN")
+        expect(offers).to_contain_text("already on this mesh")
         search.fill(MARKUP)
         expect(page.get_by_text("No model in the list matches.")).to_be_visible()
 
@@ -305,11 +357,15 @@ def test_the_mesh_shows_who_joined_who_is_lost_and_why(start_node: Callable[...,
         expect(page.locator(".picture .node")).to_have_count(4)
         expect(page.get_by_text(f"{MARKUP} joined.")).to_be_visible()
         expect(page.locator("table img")).to_have_count(0)
-        lost = node.run(lambda: MemberEntry(NodeId("x"), "bob", "dead", "no answer for 5 s", trio.current_time() - 30))
+        lost = node.run(lambda: MemberEntry(NodeId("x"), "bob", "dead", "no `ping` for 5 s", trio.current_time() - 30))
         node.backend.missing.append(lost)
-        expect(page.get_by_text("no answer for 5 s")).to_contain_text(re.compile(r"[3-9]\d s ago"))
+        expect(page.get_by_text("no ping for 5 s")).to_contain_text(re.compile(r"[3-9]\d s ago"))
         node.run(lambda: node.backend.set_card(NODE_IDS[1], leaving=True))
         node.run(lambda: node.backend.set_card(NODE_IDS[0], blocked=(NODE_IDS[2],)))
+        node.backend.warned += [
+            Warned(text, 0, 0, topic=topic) for text, topic in (("Past", "firewall"), ("Logged", ""))
+        ]
+        expect(page.get_by_role("list", name="Warnings").get_by_role("listitem")).to_have_text([re.compile("Logged")])
         expect(page.get_by_role("heading", name="laptop-1 is leaving")).to_be_visible()
         expect(page.get_by_role("heading", name="laptop-2 half reachable")).to_be_visible()
 
@@ -393,6 +449,21 @@ def test_the_lines_for_a_client_say_that_the_model_takes_images(
     with open_page(node, "#/connect") as page:
         page.get_by_label("Client").select_option("VS Code (Copilot Chat)")
         expect(page.locator("pre").last).to_contain_text('"vision": true')
+
+
+def test_a_new_secret_stays_and_a_long_name_leaves_room(
+    start_node: Callable[..., Any], open_page: Callable[..., Any], tmp_path: Path
+):
+    with open_page(start_node(), "#/connect") as page:
+        for name in ("w" * 64, "phone"):
+            page.get_by_label("Name of the new key").fill(name)
+            page.get_by_role("button", name="Add a key").click()
+            expect(page.get_by_role("button", name=f"Remove the key {name}")).to_be_visible()
+        page.locator(".keys .cards").screenshot(path=tmp_path / "keys.png")
+        assert page.locator(".keys h3").first.evaluate("(name) => name.scrollWidth <= name.clientWidth")
+        expect(page.get_by_text("This is the key for")).to_have_count(2)
+        page.get_by_role("button", name="Remove the key www").click()
+        expect(page.get_by_text("This is the key for")).to_have_text([re.compile("phone")])
 
 
 def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(

@@ -24,9 +24,9 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
             page.get_by_label("Name of the new key").fill(name)
             page.get_by_role("button", name="Add a key").click()
             expect(page.get_by_text(f"This is the key for {name}.")).to_be_visible()
-        expect(page.get_by_role("img", name="QR code of the link")).to_be_visible()
+        expect(page.get_by_role("img", name="QR code of the link").first).to_be_visible()
         assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
-        link = page.get_by_text("/#key=").inner_text()
+        link = page.get_by_text("/#key=").first.inner_text()
         (remove := page.get_by_role("button", name="Remove the key <b>phone")).click()
         expect(remove).to_have_count(0)
         with page.expect_event("dialog", lambda dialog: "deletes its 1 stored response" in dialog.message):
