@@ -106,7 +106,7 @@ def test_run_prints_the_vector(mesh: LocalMesh):
 
 def test_a_python_program_embeds_and_reranks(mesh: LocalMesh):
     node = Node(mesh.url("alpha"))
-    _check(node.embed(EMBEDDER, recorded()["texts"]))
+    _check(node.embed(EMBEDDER, recorded()["texts"], truncate=True))
     assert node.rerank(RERANKER, "How many people live in Berlin?", list(FOLDER.values()))[0][0] == 2
 
 
