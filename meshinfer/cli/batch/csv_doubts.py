@@ -27,9 +27,7 @@ _DOUBTS = {
     ),
 }
 _HABIT_SHARE = 0.1
-"""The share of rows that may be exceptions. More short rows, or fewer without a leading space, show a habit."""
-_REGULAR_ROWS = 20
-"""So many rows show that a table quotes its delimiters, or always fills its last cell. Fewer could be chance."""
+"""The share that may be exceptions. More short rows, or fewer cells without a leading space, show a habit."""
 _QUOTED = re.compile(r'"[^"]*"')
 
 
@@ -44,22 +42,22 @@ class RecordCheck:
         self._signs, self._widths = Counter[str](), Counter[int]()
         self._previous_width = len(first)
         self._writes_empty_ends = False
-        self._quoting_rows = 0
-        self._continues_sentence = False
-        """Whether a cell that begins with a space goes on in lower case."""
+        self._starts = Counter[bool]()
+        """How many unquoted cells after a delimiter begin with a space, and how many do not."""
 
     def add(self, line: int, cells: Sequence[str], texts: Sequence[str]) -> None:
         """Check a record, given the number of its first line, its cells and its raw lines."""
         if not is_filled(cells):
             return
-        sign = self._sign(cells, texts)
+        starts = [cell.startswith(" ") for cell in self._unquoted_cells("".join(texts))]
+        self._starts.update(starts)
+        sign = self._sign(cells, texts, is_spaced=any(starts))
         if sign:
             self._signs[sign] += 1
             self._lines.setdefault(sign, line)
         if sign in ("", "spaced"):
             self._widths[len(cells)] += 1
             self._lines.setdefault(len(cells), line)
-        self._quoting_rows += self._options["delimiter"] in "".join(cells)
         self._previous_width = len(cells)
         self._writes_empty_ends |= len(cells) <= self._named and not cells[-1]
 
@@ -73,10 +71,7 @@ class RecordCheck:
             if sign := "more" if width > usual else "fewer" if width < self._named and not omits_empty_ends else "":
                 signs[sign] += count
                 lines[sign] = min(lines[width], lines.get(sign, lines[width]))
-        # A cut hides only in a row that lacks its quotes and also omits an empty last cell.
-        full_rows = 0 if self._writes_empty_ends or short else widths.total()
-        is_regular = max(self._quoting_rows, full_rows) >= _REGULAR_ROWS and not self._continues_sentence
-        if is_regular or signs["spaced"] >= max(3, (1 - _HABIT_SHARE) * widths.total()):
+        if self._starts[True] >= max(3, (1 - _HABIT_SHARE) * self._starts.total()):
             del signs["spaced"]
         # With a single column, every line of a multi-line cell looks like a merged row.
         if len(self._first) == 1 and signs["merged"] > 2:
@@ -91,7 +86,7 @@ class RecordCheck:
             if signs[sign]
         ]
 
-    def _sign(self, cells: Sequence[str], texts: Sequence[str]) -> str:
+    def _sign(self, cells: Sequence[str], texts: Sequence[str], *, is_spaced: bool) -> str:
         """The key in `_DOUBTS` of what this record shows by itself, or else ""."""
         delimiter, first = self._options["delimiter"], self._first
         if len(texts) > 1:
@@ -107,19 +102,19 @@ class RecordCheck:
                 return "stray"
         if is_filled(cells[len(first) :]):
             return "more"
-        if is_prose(cells) and not is_prose(first) and (spaced := self._spaced_cells("".join(texts))):
-            self._continues_sentence |= any(cell[1].islower() for cell in spaced)
+        if is_spaced:
             return "spaced"
         # The rest of a text that a line break has cut fits into the cells that the row above it lacks.
         fits_above = len(cells) < self._named and self._previous_width + len(cells) - 1 <= len(first)
         return "fewer" if fits_above and any(map(str.isalpha, cells[0])) else ""
 
-    def _spaced_cells(self, record: str) -> list[str]:
-        """The unquoted cells that begin like the rest of a sentence. One with spaces at both ends is only padded."""
+    def _unquoted_cells(self, record: str) -> list[str]:
+        """The filled, unquoted cells that could be the rest of a text that was cut at a comma or a semicolon."""
         delimiter = self._options["delimiter"]
-        unquoted = record if self._options["quoting"] == csv.QUOTE_NONE else _QUOTED.sub("q", record)
-        cells = unquoted.rstrip("\r\n").split(delimiter)[1:] if delimiter in ",;" else []
-        return [cell for cell in cells if cell.startswith(" ") and not cell.endswith(" ")]
+        if delimiter not in ",;" or self._options["skipinitialspace"]:
+            return []
+        unquoted = record if self._options["quoting"] == csv.QUOTE_NONE else _QUOTED.sub("", record)
+        return [cell for cell in unquoted.split(delimiter)[1:] if cell.strip()]
 
 
 def is_prose(cells: Sequence[str]) -> bool:
