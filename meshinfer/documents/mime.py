@@ -20,13 +20,16 @@ from meshinfer.documents.mail import HEADERS, SavedMail
 
 # All headers are read as plain text, because the parsers for addresses and dates drop or reject what is malformed.
 _POLICY = email.policy.default.clone(header_factory=HeaderRegistry(use_default_map=False))
+_HEADER_LINES = rb"(?:[!-9;-~]+:.*\n|[ \t].*\n)*?"
 _SEPARATOR = re.compile(
     rb"\AFrom .*\n|\r?\nFrom (?:(?=.*\d\d:\d\d).*|\S*+[ \r]*+)\n"
-    rb"(?=(?:[!-9;-~]+:.*\n|[ \t].*\n)*?(?i:from|to|date|subject|received|message-id|content-type):)"
+    rb"(?=%b(?i:from|to|date|subject|received|message-id|content-type):)|\r?\nFrom .*\n(?=%b(?i:from):)"
+    % (_HEADER_LINES, _HEADER_LINES)
 )
-"""The line before each message of an mbox file. It has a time, or at most one word.
+"""The line before each message of an mbox file. It has a time or at most one word, or else a sender's header follows it.
 
-That and the headers after it exclude ordinary sentences that start with `From`.
+That and the headers after it exclude ordinary sentences that start with `From`. A missed separator can hide the next
+messages in an encoded body, or in a part that is not shown.
 """
 _ESCAPED_FROM = re.compile(rb"^>(>*From )", re.MULTILINE)
 _APPLE_LENGTH = re.compile(rb"(\d+) *\n")

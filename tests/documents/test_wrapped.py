@@ -92,8 +92,15 @@ def test_a_mailbox_loses_no_message_whatever_separates_them(line: bytes):
         box += line + b"\n" + made.as_bytes() + b"\n"
     found = read(box.replace(b"\n", b"\r\n"), "in.mbox")
     assert all(text in found.text for text in texts)
-    is_known = b"old" not in line
-    assert ("[message 3]" in found.text, "after the end of a message" in str(found.notices)) == (is_known, not is_known)
+    assert "[message 3]" in found.text
+    encoded = line + b"\nFrom: a@example.org\nContent-Transfer-Encoding: base64\n\nRGVza3M=\n\n"
+    assert read(encoded * 3, "in.mbox").text.count("Desks") == 3
+
+
+def test_text_after_the_last_boundary_is_read_and_named():
+    (made := mail("Desks")).make_mixed()
+    found = read(made.as_bytes() + b"Chairs\n", "in.eml")
+    assert ("Chairs" in found.text, "after the end of a message" in str(found.notices)) == (True, True)
 
 
 @pytest.mark.parametrize(
