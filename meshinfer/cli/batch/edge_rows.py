@@ -1,7 +1,7 @@
 """Finds the rows of a table that are no data: units below the header, and totals. Pure.
 
 A row is known to be totals if its label says so and its numbers add up. A longer label, which could be a name,
-also needs an empty cell. A last row with fewer signs is a doubt.
+also needs an empty cell. A last row with fewer signs is a doubt, also if notes without numbers follow it.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ def units_row(rows: Iterator[NumberedRow], name: str) -> dict[int, BadInput]:
 
 
 def totals_rows(rows: Iterator[NumberedRow], name: str) -> tuple[list[int], dict[int, BadInput]]:
-    """The numbers of the rows that are totals or subtotals, and the doubt about the last row under its number."""
-    found, count, is_doubtful, number = list[int](), 0, False, 0
+    """The numbers of the rows that are totals or subtotals, and the doubts about the last rows by their numbers."""
+    found, count, doubts = list[int](), 0, dict[int, BadInput]()
     whole: _Amounts = defaultdict(float)
     section: _Amounts = defaultdict(float)
     above: Sequence[str] = ()
@@ -63,18 +63,20 @@ def totals_rows(rows: Iterator[NumberedRow], name: str) -> tuple[list[int], dict
         )
         is_labelled = len(label.split()) <= _LABEL_WORDS and bool(_TOTAL.search(label))
         has_gap = any(before.strip() and not cell.strip() for before, cell in zip(above, cells, strict=False))
-        is_exact, is_doubtful = bool(_TOTAL.fullmatch(label)), False
+        is_exact = bool(_TOTAL.fullmatch(label))
+        if amounts or not whole:  # otherwise the row may be a note below the totals
+            doubts.clear()
         if adds_up and (is_exact or (is_labelled and has_gap)):
             found.append(number)
             section.clear()
             continue
-        if count > 1 and len(cells) > 1:
-            is_doubtful = is_exact or adds_up + is_labelled + has_gap > 1
+        if count > 1 and len(cells) > 1 and (is_exact or adds_up + is_labelled + has_gap > 1):
+            doubts |= _doubt(number, name, "totals")
         count, above = count + 1, cells
         for key, value in amounts.items():
             whole[key] += value
             section[key] += value
-    return found, _doubt(number, name, "totals") if is_doubtful else {}
+    return found, doubts
 
 
 def _doubt(number: int, name: str, kind: str) -> dict[int, BadInput]:

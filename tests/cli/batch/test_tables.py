@@ -262,6 +262,7 @@ def test_a_wrong_placeholder_is_explained(prompt: str, said: str):
         ("a;1.000,5 b;2 Summe:;1.002,50", "{name}", (4,), ""),
         ("a;4 b;-1 Subtotal;3 c;5 d;1 Subtotal;6 Total;$9", "{n}", (4, 7, 8), ""),
         ("a;1 b;2 Total;4", "{name}", (), "row 4 of in.csv looks like totals"),
+        ("a;1 b;2 Total;4 Source:shop;", "{name}", (), "row 4 of in.csv looks like totals"),
         ("a;1 b;2 ;3", "{n}", (), "looks like totals"),
         ("a;1 Total;7 b;2", "{name}", (), ""),
         ("a;1 b;2 Total-Oil;3 c;4", "{name}", (), ""),
