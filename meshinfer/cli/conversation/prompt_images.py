@@ -33,6 +33,8 @@ _START = re.compile(r"""(?<![^\s'"`(:,])\S""")
 _ROOTED = re.compile(rf"""(?<![^\s'"]){ROOT}(?:\\ |[^\s'"])+$|(?<=['"]){ROOT}[^'"]+$""")
 _WORD = re.compile(r"""(?<!\w)(['"`])([^\n]{1,1024}?)\1|((?:\\ |[^\s(])+)""")
 _ONLY_NAME = "put it in backticks to send only its name"
+_PLAIN_DOCUMENTS = frozenset((".txt", ".csv", ".tsv"))
+"""Other text files, such as `package.json` and `README.md`, are often named in general questions."""
 _MOST_WARNINGS = 3
 """Maximum warnings of each kind about file names in a message. A pasted log may name hundreds of files."""
 
@@ -164,7 +166,7 @@ def _warn_of_unsent(
             warn(f"There is no file {name}, so it is sent as text.")
     present = [name for name in names if name not in images and any(files_named(name, shares))]
     for name in present:
-        if Path(name).suffix.lower() in EXTENSIONS and _is_asked_about(name, text):
+        if Path(name).suffix.lower() in EXTENSIONS | _PLAIN_DOCUMENTS and _is_asked_about(name, text):
             do = f"attach it with --file or by dragging it into a chat, or {_ONLY_NAME}"
             raise BadInput(f"the question names {name}, which is not attached", do=do)
     for name in present[:_MOST_WARNINGS]:

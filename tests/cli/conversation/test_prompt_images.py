@@ -98,10 +98,12 @@ def test_a_model_without_vision_gets_only_a_quoted_path(agent: ScriptedAgent, ph
 
 
 @pytest.mark.parametrize(
-    ("question", "code"), [("Summarise lease.pdf.", 1), ("Rename `lease.pdf`", 0), ("ls says:\nlease.pdf", 0)]
+    ("question", "code"),
+    [("Summarise lease.pdf.", 1), ("Summarise notes.txt", 1), ("Rename `lease.pdf`", 0), ("ls says:\nlease.pdf", 0)],
 )
 def test_a_question_about_a_document_needs_it_attached(agent: ScriptedAgent, question: str, code: int):
     Path("lease.pdf").touch()
+    Path("notes.txt").touch()
     result = _chat(agent, "blind", question)
     assert (result.exit_code, "--file" in result.stderr) == (code, True)
 
@@ -120,12 +122,12 @@ def test_a_question_about_a_missing_image_is_refused(agent: ScriptedAgent, words
         (["Save the plot as ./out.png"], b"", "no file ./out.png"),
         (["What is in photos/gone.png?"], b"", "no file photos/gone.png"),
         (["Describe https://example.org/a.png"], b"", "download it"),
-        (["Summarise notes.txt."], b"", "only the name of notes.txt. To attach the file, use --file"),
+        (["Explain setup.py."], b"", "only the name of setup.py. To attach the file, use --file"),
         (["Translate"], "Добрый день".encode("cp1251"), "guessed as Windows-1251"),
     ],
 )
 def test_input_that_the_model_lacks_is_named(agent: ScriptedAgent, words: list[str], piped: bytes, said: str):
-    Path("notes.txt").touch()
+    Path("setup.py").touch()
     result = _chat(agent, "eyes", *words, stdin=piped)
     assert (result.stdout, result.stderr.count(said)) == ("Fine.\n", 1)
 
