@@ -380,9 +380,10 @@ class FakeBackend:
 
     # --- generating -----------------------------------------------------------------------------
 
-    def take_images(self) -> None:
-        """Give the model a vision encoder."""
-        self._card = replace(self._card, vision=VisionCard("mlx", TensorBytes(packed_bytes=MIB), MIB, 10**9, 20))
+    def take_images(self, takes: bool = True) -> None:
+        """Give the model a vision encoder, or remove it."""
+        vision = VisionCard("mlx", TensorBytes(packed_bytes=MIB), MIB, 10**9, 20)
+        self._card = replace(self._card, vision=vision if takes else None)
 
     async def image_layouts(
         self, model_id: ModelId, workload: Workload, sizes: Sequence[tuple[int, int]], priority: int, key_id: str

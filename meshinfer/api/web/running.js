@@ -15,6 +15,7 @@ import { requestFields } from "./chat_options.js";
 import { discard, discardLeftovers } from "./completion_stream.js";
 import { all, find, isBeingWritten, lacksSpace, LEASE_MS, newId, onChange, remove, update } from "./conversations.js";
 import { withFiles } from "./files.js";
+import { shortModel } from "./format.js";
 import { useEffect, useState } from "./html.js";
 import { urlOf } from "./images.js";
 import { can, whenConnected } from "./live.js";
@@ -196,11 +197,12 @@ addEventListener("pagehide", () => {
 /**
  * A message's content for the API: images first, then text. A model without vision gets an "[image]" placeholder for
  * each image. An image from a document follows its name, such as "scan.pdf, page 3". The names of images that are no
- * longer stored are added to `lost`. Those of the current question are an error.
+ * longer stored are added to `lost`. The current question is never sent without its images.
  */
 async function contentOf(message, model, lost, isQuestion) {
   const text = withFiles(message);
   if (!message.images) return text;
+  if (isQuestion && !can(model, "vision")) throw new ApiError(`${shortModel(model)} does not see the images of this message. Choose a model that takes images, or edit the message.`, 400, "lost_image");
   const urls = await Promise.all(message.images.map((image) => can(model, "vision") && urlOf(image)));
   const missing = isQuestion && message.images[urls.indexOf(null)];
   if (missing) throw new ApiError(`This browser no longer has ${missing.name}. Edit the message, and add it again.`, 400, "lost_image");

@@ -95,8 +95,25 @@ def test_lost_images_are_named(node: Any, open_page: Callable[..., Any]):
         _answered(page, node, "first", page.get_by_role("button", name="Send").click)
         page.reload()
         page.evaluate(STORED_IMAGES.replace('n("images")', 'n("images", "readwrite")').replace("count()", "clear()"))
-        _answered(page, node, "second", page.get_by_role("button", name="Try again").click)
-        expect(page.get_by_role("article").last).to_contain_text("no longer has one.png")
+        page.get_by_role("button", name="Try again").click()
+        expect(page.get_by_role("alert")).to_contain_text("no longer has one.png")
+        assert len(node.backend.requests) == 1
+        page.get_by_label("Message", exact=True).fill("And now?")
+        _answered(page, node, "second", page.get_by_role("button", name="Send").click)
+        expect(page.get_by_role("article").last).to_contain_text("no longer has one.png, so the model did not get it")
+
+
+@pytest.mark.slow
+def test_a_model_without_vision_gets_no_question_about_an_image(node: Any, open_page: Callable[..., Any]):
+    with open_page(node) as page:
+        hand_over(page, "paste", "one.png", _file())
+        _answered(page, node, "first", page.get_by_role("button", name="Send").click)
+        node.backend.take_images(False)
+        page.reload()
+        expect(page.get_by_text("does not see the images of this chat")).to_be_visible()
+        page.get_by_role("button", name="Try again").click()
+        expect(page.get_by_role("alert")).to_contain_text("does not see the images of this message")
+        assert len(node.backend.requests) == 1
 
 
 def test_a_pasted_image_is_shown_and_sent_and_its_name_stays_text(node: Any, open_page: Callable[..., Any]):
@@ -147,6 +164,7 @@ def test_photos_arrive_upright_and_scaled_and_heic_without_a_preview(node: Any, 
         )
         expect(page.get_by_role("alert")).to_contain_text("broken.png is damaged.")
         expect(page.get_by_text("no preview")).to_be_visible()
+        page.get_by_label("Remove broken.png").click()
         _answered(page, node, "two", page.get_by_role("button", name="Send").click)
         assert _sizes(node) == [(1448, 2896), (32, 64)]
 
@@ -179,7 +197,8 @@ def test_without_space_for_images_the_text_is_kept(node: Any, open_page: Callabl
         assert _sizes(node) == [(300, 200)]
         page.reload()
         expect(page.get_by_role("article")).to_contain_text(["no longer stored", "first"])
-        _answered(page, node, "second", page.get_by_role("button", name="Try again").click)
+        page.get_by_label("Message", exact=True).fill("And now?")
+        _answered(page, node, "second", page.get_by_role("button", name="Send").click)
         assert _sizes(node) == []
 
 
