@@ -156,9 +156,8 @@ def parse_value(field: str, given: object, base: Path = Path()) -> Any:
     if kind is str:
         if field in SECRETS and not text.isascii():
             raise _wrong(field, text, "ASCII characters, because clients send it in an HTTP header")
-        if (
-            field == "name"
-        ):  # `_text` lets tabs and Unicode's line separators pass, but a name stands in tables and logs
+        # `_text` lets tabs and Unicode's line separators pass, but a name stands in tables and logs.
+        if field == "name":
             return printable_line(text, " ")
         if field.endswith("_host") and not re.fullmatch(r"[\w.-]+|\[?[0-9a-fA-F.]*:[0-9a-fA-F.]*:[\w:.%]*\]?", text):
             raise _wrong(field, text, "an address without a port, such as 127.0.0.1, 0.0.0.0 or ::")
