@@ -46,6 +46,7 @@ void replace_steps(Schedule& schedule) {
     const auto& [node, replacement, is_skipped] = schedule.steps[i];
     if (replacement || is_skipped) continue;
     if (takes_product(node)) replace_product(schedule, i);
+    else if (node->op == ops.mul) replace_row_scaling(schedule, i);
     else if (node->op == ops.flash_attn_ext) replace_attention(schedule, i);
     else if (node->op == ops.gated_delta_net) replace_delta_rule(schedule, i);
     else if (node->op == ops.ssm_conv) replace_convolution(schedule, i);

@@ -15,7 +15,7 @@ constexpr int ALLOC_FAILED = -2;
 // The values of `ggml_op`, in the order of `_OPERATIONS` in `library.py`.
 struct Operations {
   int none, view, reshape, permute, transpose, custom, mul_mat, mul_mat_id, glu, flash_attn_ext, gated_delta_net, ssm_conv, concat,
-      get_rows, cpy;
+      get_rows, cpy, mul;
 };
 inline Operations ops;
 

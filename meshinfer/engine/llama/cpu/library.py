@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 _OPERATIONS = (
     "NONE", "VIEW", "RESHAPE", "PERMUTE", "TRANSPOSE", "CUSTOM", "MUL_MAT", "MUL_MAT_ID", "GLU", "FLASH_ATTN_EXT",
-    "GATED_DELTA_NET", "SSM_CONV", "CONCAT", "GET_ROWS", "CPY",
+    "GATED_DELTA_NET", "SSM_CONV", "CONCAT", "GET_ROWS", "CPY", "MUL",
 )  # fmt: skip
 """In the order of `Operations` in `ggml_types.h`."""
 _CPU_DEVICE_TYPE = 0

@@ -121,6 +121,23 @@ void kernels::replace_product(Schedule& schedule, size_t i) {
   else replace(1, compute_product, node);
 }
 
+// Multiplies each row by one number, as the router weighs the experts' results. ggml broadcasts that number element by
+// element, which takes 6 % of a prefill.
+void kernels::replace_row_scaling(Schedule& schedule, size_t i) {
+  const Tensor *const node = schedule.steps[i].node, *const x = node->src[0], *const factors = node->src[1];
+  const bool is_by_row = factors->ne[0] == 1 && factors->rows() == x->rows();
+  if (!is_by_row || !x->is_contiguous_float() || !factors->is_contiguous_float() || !node->is_contiguous_float()) return;
+  schedule.steps[i].replacement = [=] {
+    const int length = (int)x->ne[0];
+    in_parts((int)x->rows(), length, [&](int64_t from, int64_t to) {
+      for (int64_t row = from; row < to; ++row) {
+        const float factor = factors->row(0)[row], *const in = x->row(0) + row * length;
+        std::transform(in, in + length, node->row(0) + row * length, [=](float each) { return each * factor; });
+      }
+    });
+  };
+}
+
 void kernels::release(Tensor* weight) { for_each_matrix(weight, restore_in_place), weight->extra = nullptr; }
 
 EXPORT bool meshinfer_takes_type(int type) {

@@ -50,6 +50,7 @@ void release(Tensor* weight);
 
 // Each of these replaces step i, and perhaps its neighbours, if our kernels support it.
 void replace_product(Schedule& schedule, size_t i);
+void replace_row_scaling(Schedule& schedule, size_t i);
 void replace_attention(Schedule& schedule, size_t i);
 void replace_delta_rule(Schedule& schedule, size_t i);
 void replace_convolution(Schedule& schedule, size_t i);
