@@ -28,6 +28,8 @@ _DOUBTS = {
 }
 _HABIT_SHARE = 0.1
 """The share that may be exceptions. More short rows, or fewer cells without a leading space, show a habit."""
+_TYPICAL_ROWS = 20
+"""So many rows show which columns hold numbers. Fewer could be chance."""
 _QUOTED = re.compile(r'"[^"]*"')
 
 
@@ -44,6 +46,10 @@ class RecordCheck:
         self._writes_empty_ends = False
         self._starts = Counter[bool]()
         """How many unquoted cells after a delimiter begin with a space, and how many do not."""
+        self._numbers, self._plain_rows = Counter[int](), 0
+        """How many of the rows without a sign begin each column with a digit, and how many such rows there are."""
+        self._spaced: list[tuple[int, list[int]]] = []
+        """The line of each row with a leading space, and the columns of the numbers that a cut there would have shifted."""
 
     def add(self, line: int, cells: Sequence[str], texts: Sequence[str]) -> None:
         """Check a record, given the number of its first line, its cells and its raw lines."""
@@ -52,9 +58,16 @@ class RecordCheck:
         starts = [cell.startswith(" ") for cell in self._unquoted_cells("".join(texts))]
         self._starts.update(starts)
         sign = self._sign(cells, texts, is_spaced=any(starts))
-        if sign:
+        numbers = [column for column, cell in enumerate(cells) if cell[:1].isdigit()]
+        if sign == "spaced":
+            cuts = [column for column, cell in enumerate(cells) if cell.startswith(" ")]
+            self._spaced.append((line, [column for column in numbers if len(cuts) == 1 and column > cuts[0]]))
+        elif sign:
             self._signs[sign] += 1
             self._lines.setdefault(sign, line)
+        else:
+            self._numbers.update(numbers)
+            self._plain_rows += 1
         if sign in ("", "spaced"):
             self._widths[len(cells)] += 1
             self._lines.setdefault(len(cells), line)
@@ -71,8 +84,10 @@ class RecordCheck:
             if sign := "more" if width > usual else "fewer" if width < self._named and not omits_empty_ends else "":
                 signs[sign] += count
                 lines[sign] = min(lines[width], lines.get(sign, lines[width]))
-        if self._starts[True] >= max(3, (1 - _HABIT_SHARE) * self._starts.total()):
-            del signs["spaced"]
+        is_habit = self._starts[True] >= max(3, (1 - _HABIT_SHARE) * self._starts.total())
+        spaced = [line for line, numbers in self._spaced if not any(map(self._is_in_place, numbers))]
+        if spaced and not is_habit:
+            signs["spaced"], lines["spaced"] = len(spaced), spaced[0]
         # With a single column, every line of a multi-line cell looks like a merged row.
         if len(self._first) == 1 and signs["merged"] > 2:
             del signs["merged"]
@@ -85,6 +100,11 @@ class RecordCheck:
             for sign, (what, do) in _DOUBTS.items()
             if signs[sign]
         ]
+
+    def _is_in_place(self, column: int) -> bool:
+        """Whether a number in `column` proves that no cut has shifted it: the column to its left has none."""
+        has_numbers = self._numbers[column] >= max(_TYPICAL_ROWS, (1 - _HABIT_SHARE) * self._plain_rows)
+        return has_numbers and not self._numbers[column - 1]
 
     def _sign(self, cells: Sequence[str], texts: Sequence[str], *, is_spaced: bool) -> str:
         """The key in `_DOUBTS` of what this record shows by itself, or else ""."""

@@ -139,6 +139,8 @@ def test_a_response_is_no_formula_where_other_delimiters_split_too(tmp_path: Pat
         ("id,text,note\n1,Smith, John\n" + "2,a,b\n" * 30, {}, "1|Smith| John", "begins with a space"),
         ("id,text,note\n1,Smith, John\n" + '2,"a, b",\n' * 30, {}, "1|Smith| John", "begins with a space"),
         ("id,text,note\n" + "1,Smith, John\n" * 30, {}, "1|Smith| John", "like 29 more, has a cell that begins"),
+        ("text,stars,age\nSmith, John,5\n" + "a,4,30\n" * 30, {}, "Smith| John|5", "begins with a space"),
+        ("id,text,stars\n1, Good,5\n" + "2,a,4\n" * 30, {}, "1| Good|5", ""),
         ("id,text,note\n1,Good, but late \n2,a,\n", {}, "1|Good| but late ", "begins with a space"),
         ("id,text, note\n1,Good, but late\n2,a,\n", {}, "1|Good| but late", "begins with a space"),
         ("1,Smith, John\n2,a,\n3,b,\n", {"has_header": False}, "1|Smith| John", "begins with a space"),
