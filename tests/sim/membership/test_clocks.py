@@ -26,8 +26,8 @@ def trace(name: str, clocks: dict[str, NodeClocks]) -> list[str]:
     events: list[str] = []
     outcome = play(SCENARIOS[name], 1, clocks, events.append)
     assert outcome.violations == ()
-    # The token of a channel is truly random.
-    events = [re.sub(r"gets channel .*", "gets channel", line) for line in events]
+    # The token of a channel is truly random, and so is the nonce of an encrypted cache block.
+    events = [re.sub(r"(gets (channel|block-chunk)) .*", r"\1", line) for line in events]
     return [*sorted(events), *(repr(answer) for answer in outcome.answers), repr(outcome.settled_seconds)]
 
 
