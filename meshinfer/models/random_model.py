@@ -1,7 +1,7 @@
 """Writes a runnable Llama with random 4-bit weights, without using MLX.
 
 The weights are scaled so that the model is as sensitive as a trained one: its tokens depend on the context and on every
-layer, but rounding to 16 bits changes a token only if the best logits are nearly tied.
+layer, but rounding changes a token only if the best logits are nearly tied.
 
 Token 17 is the word `w17`, and so on. There is no end-of-sequence token.
 """

@@ -1,7 +1,7 @@
 """Runs a whole model with plain mlx-lm, to give the self-test a reference for the runners' results.
 
-The precision is the same as in a runner: 16 bits on a GPU, and float32 on a CPU. The CPU kernels are used if they are
-available.
+Activations have 16 bits on a GPU, and are float32 on a CPU. The CPU kernels are used if they are available. They round
+the inputs of products to 16 bits here, but to 8 in a runner.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from mlx_lm.utils import load_model
 
 from meshinfer.cli.doctor.self_test.verdicts import TIE_IN_16_BITS, TIE_IN_FLOAT32
 from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.reference import token_margins, token_seconds
 from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.models.random_model import LlamaShape, write_random_model
@@ -51,6 +53,21 @@ def test_tokens_of_the_same_computation_have_no_margin(directory: Path, seed: in
 
     assert max(token_margins(model, PROMPT, tokens, seed)) <= TIE_IN_FLOAT32
     assert len(set(tokens)) > 16
+
+
+@pytest.mark.skipif(prepare_process().kernels.path is None, reason=prepare_process().kernels.told)
+@SEEDS
+def test_the_8_bits_of_a_cpu_runner_change_tokens_only_at_near_ties(directory: Path, seed: int | None):
+    model, library = load(directory), ctypes.CDLL(None)
+    library.meshinfer_use_prefill_bits(8)
+    library.meshinfer_use_narrow_decode(1)
+    try:
+        tokens = generate(model, seed, count=192)
+    finally:
+        library.meshinfer_use_prefill_bits(16)
+        library.meshinfer_use_narrow_decode(0)
+
+    assert max(token_margins(model, PROMPT, tokens, seed)) <= TIE_IN_FLOAT32
 
 
 @SEEDS

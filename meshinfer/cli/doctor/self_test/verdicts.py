@@ -23,10 +23,11 @@ TIE_IN_16_BITS = 1.0
 Over 300 tokens on a CPU, correct runs had margins of up to 0.11 with results rounded to bfloat16, and 0.5 with MLX's
 own bfloat16 operations. Faulty runs, which lacked one of 16 layers or a few tokens of the KV cache, had 3 to 11.
 """
-TIE_IN_FLOAT32 = 1 / 32
+TIE_IN_FLOAT32 = 0.5
 """The largest logit margin that counts as a near tie on a CPU.
 
-It allows for the CPU kernels, which round the inputs of matrix products to 16-bit integers.
+It allows for the CPU kernels, which round the inputs of a runner's products to 8 bits, and those of mlx-lm's to 16. Over
+800 tokens, that gave margins of up to 0.16.
 """
 MEMORY_EXCESS = 0.1
 """Fraction by which peak memory may exceed the planned amount. A node keeps this fraction in reserve."""
