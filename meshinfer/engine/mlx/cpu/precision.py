@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 
 from mlx import nn
+from mlx.nn.layers.distributed import QuantizedAllToShardedLinear, QuantizedShardedToAllLinear
 from mlx_lm.models.cache import ArraysCache, KVCache, make_prompt_cache
 from mlx_lm.models.switch_layers import QuantizedSwitchLinear
 
@@ -22,6 +23,7 @@ _MOST_INVARIANT_ROWS = 512
 
 Larger matrices use different kernels in the two phases (`in_threads.h`).
 """
+_PACKED = (nn.QuantizedLinear, QuantizedAllToShardedLinear, QuantizedShardedToAllLinear, QuantizedSwitchLinear)
 
 
 def choose_decode_precision(model: nn.Module) -> None:
@@ -48,8 +50,7 @@ def _is_product(module: nn.Module) -> bool:
 
 def _is_quantised(module: nn.Module) -> bool:
     """Whether its products are computed in integers."""
-    is_known = isinstance(module, (nn.QuantizedLinear, QuantizedSwitchLinear))
-    return isinstance(module, BlockLayer) or (is_known and module.mode in ("affine", "mxfp4"))
+    return isinstance(module, BlockLayer) or (isinstance(module, _PACKED) and module.mode in ("affine", "mxfp4"))
 
 
 def _is_small_float(module: nn.Module) -> bool:

@@ -18,6 +18,7 @@ from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.stage import Cache, Stage
 from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
+from meshinfer.models.random_model import LlamaShape, write_random_model
 from meshinfer.system.hardware.cpu import PREFILL_VARIABLE
 from meshinfer.wire.steps import CacheOperation
 from tests.engine.mlx.gguf.stored_kit import k_quant_stored, tiny_stored
@@ -102,6 +103,12 @@ def test_the_setting_still_offers_16_bits(stage: Stage, monkeypatch: pytest.Monk
     monkeypatch.setenv(PREFILL_VARIABLE, "int16")
     choose_decode_precision(stage.model)
     assert 1e-3 < np.linalg.norm(logits_in_steps(stage, (0, 1)) - narrow) / np.linalg.norm(narrow) < 0.1
+
+
+def test_a_tensor_shard_decodes_in_the_precision_of_the_whole(tmp_path: Path) -> None:
+    directory = write_random_model(tmp_path / "model", LlamaShape(1, 128, 256, 2, 2, 256))
+    shard = load_seat(directory, 0, None, rank=0, ranks=2, computes_float32=True, keeps_weights=True, kv_format="f16")
+    assert is_batch_invariant(shard.stage.model)
 
 
 def test_sliding_windows_are_not_invariant(tmp_path: Path) -> None:
