@@ -104,6 +104,7 @@ const QuantisedType* affine_type(const Weights& w) {
   if (w.is_fp4()) return &TYPE<FP4>;
   const bool is_long = w.group >= 64;
   switch (w.bits) {
+    case 1: return &TYPE<Rare<1>>;
     case 2: return &TYPE<Rare<2>>;
     case 3: return is_long ? &TYPE<Affine<3, 64>> : &TYPE<Rare<3>>;
     case 4: return is_long ? &TYPE<Affine<4, 64>> : &TYPE<Affine<4, 32>>;

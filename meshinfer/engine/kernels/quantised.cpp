@@ -32,7 +32,9 @@ const QuantisedType* find_type(const Matches& matches) {
 Weights whole_panel(const Weights& all, int row) {
   Weights w = all.from(row);
   const int64_t numbers = w.groups() * bytes(w.format);
-  if (w.rows >= PANEL_ROWS + (w.bits && (w.pitch % 16 || numbers % 16) ? 16 : 0)) return w;
+  // Interleaving reads 16 bytes at a time, from the start of each pass.
+  const bool reads_on = w.bits && (w.pitch % 16 || numbers % 16 || PASS_COLUMNS * bytes(w.format) < 16 * w.group);
+  if (w.rows >= PANEL_ROWS + (reads_on ? 16 : 0)) return w;
   const int rows = std::min(PANEL_ROWS, w.rows);
   const size_t size = PANEL_ROWS * (w.pitch + 2 * numbers) + 16;
   char* to = (char*)std::memset(scratch<For::padding>(size), 0, size);

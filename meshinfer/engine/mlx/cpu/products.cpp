@@ -166,7 +166,7 @@ std::optional<Matrix> packed(const array& w, const array& scales, const std::opt
   const int usual_bits = mode == "mxfp8" ? 8 : 4, usual_group = is_affine ? 64 : mode == "nvfp4" ? 16 : 32;
   const int b = bits.value_or(usual_bits), g = group.value_or(usual_group);
   const bool is_known =
-      is_affine ? biases && b >= 2 && b <= 8 && b != 7 && g >= 32 && is_float(scales) && is_float(*biases) && biases->shape() == scales.shape()
+      is_affine ? biases && b >= 1 && b <= 8 && b != 7 && g >= 32 && is_float(scales) && is_float(*biases) && biases->shape() == scales.shape()
                 : (mode == "mxfp4" || mode == "mxfp8" || mode == "nvfp4") && !biases && b == usual_bits && g == usual_group &&
                       scales.dtype() == mx::uint8;
   if (!is_known || w.dtype() != mx::uint32 || w.ndim() < 2 || !w.size() || (int64_t)w.shape(-1) * 32 % (b * g)) return std::nullopt;

@@ -190,7 +190,7 @@ static void test_untransposed(const std::string& name, const Stored& w, int coun
 
 static void test_products(int every) {
   int tried = 0;
-  for (int bits : {0, 2, 3, 4, 5, 6, 8})
+  for (int bits : {0, 1, 2, 3, 4, 5, 6, 8})
     for (Format format : {Format::f32, Format::bf16, Format::f16, Format::fp4_scale, Format::small_float_scale})
       for (int group : {16, 32, 64, 128})
         for (int rows : {1, 7, 75})

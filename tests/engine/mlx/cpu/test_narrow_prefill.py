@@ -49,7 +49,7 @@ def test_blocks_of_every_type(kind: str, tokens: int, rows: int) -> None:
 
 @pytest.mark.parametrize(
     ("bits", "group", "mode"),
-    [*((bits, group, "affine") for bits in (2, 3, 4, 5, 6, 8) for group in (32, 64, 128)), (4, 32, "mxfp4")],
+    [*((bits, group, "affine") for bits in (1, 2, 3, 4, 5, 6, 8) for group in (32, 64, 128)), (4, 32, "mxfp4")],
 )
 def test_packed_weights(bits: int, group: int, mode: str) -> None:
     options, x = {"bits": bits, "group_size": group, "mode": mode}, normal(37, 4096 + 3 * group)
