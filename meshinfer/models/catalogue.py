@@ -14,7 +14,7 @@ import re
 import tomllib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
+from difflib import SequenceMatcher
 from functools import partial
 from importlib.resources import files
 from math import ceil
@@ -393,13 +393,26 @@ def resolve(text: str, store: ModelStore | None = None) -> ModelId:
         return model_id
     if len(meant := held_named(text, held)) == 1:
         return meant[0]
-    names = {name.casefold(): name for name in (*held, *(known.alias for known in ALL_KNOWN))}
-    near = [names[match] for match in get_close_matches(text.casefold(), list(names), n=3, cutoff=0.4)]
+    near = _similar(text, [*held, *(known.alias for known in ALL_KNOWN)])
     raise UnknownModel(
         f"no model is called {text!r}",
         expected=f"perhaps {' or '.join(near)}" if near else "`owner/name` of the hub, or a name of the list",
         do="`meshinfer models list` shows the names",
     )
+
+
+def _similar(text: str, names: Iterable[str]) -> list[str]:
+    """Up to three names that `text` may mean, the likeliest first. People leave out a name's owner and its end."""
+    typed = text.casefold()
+
+    def likeness(name: str) -> float:
+        whole = name.casefold()
+        own = whole.rpartition("/")[2]
+        return max(SequenceMatcher(None, typed, each).ratio() for each in (whole, own, own[: len(typed) + 1]))
+
+    scores = {name: likeness(name) for name in names}
+    least = max(0.6, max(scores.values(), default=0.0) - 0.2)
+    return sorted((name for name in scores if scores[name] >= least), key=scores.__getitem__, reverse=True)[:3]
 
 
 def not_in_mesh(model_id: ModelId, held: Iterable[ModelId]) -> UnknownModel:

@@ -113,8 +113,12 @@ class JournalUpdate:
 class JournalAck:
     """Holder → origin: how much of a journal it has, and what its own readers want."""
 
-    status: Literal["held", "refused", "outdated"]
-    """`refused`: the holder keeps no copy, for lack of room or by a privacy rule. `outdated`: it has a later version."""
+    status: Literal["held", "full", "off", "refused", "outdated"]
+    """Unless `held`, why the holder keeps no copy of this version.
+
+    `full`: it has no room. `off`: its cache is switched off. `outdated`: it has a later version. `refused`: a reason
+    that needs no remedy, such as a deletion or the holder's departure.
+    """
     received: _Count = 0
     usable: _Count = 0
     """The length up to which the holder has whole frames and their parts, and so could continue the request."""

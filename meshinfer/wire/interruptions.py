@@ -62,8 +62,7 @@ class Interruption:
         sentences = (
             format_list(causes),
             self._outlook,
-            self.delayed_by and f"The time has increased because {self.delayed_by}",
-            self.not_from_disk and f"The model does not run from disk because {self.not_from_disk}",
+            self.delayed_by and f"{self._delay}, because {self.delayed_by}",
         )
         return " ".join(f"{each}." for each in sentences if each)
 
@@ -84,7 +83,8 @@ class Interruption:
                 )
             case "wait":
                 remedy = f". Run `meshinfer resume` on {self._names}" if self._are_paused else ""
-                return f"{model} is waiting for {self._names}. Running responses wait for up to {seconds}{remedy}"
+                why = f", and cannot go on from disk because {self.not_from_disk}" if self.not_from_disk else ""
+                return f"{model} is waiting for {self._names}{why}. Running responses wait for up to {seconds}{remedy}"
             case "repair":
                 return f"{model} continues on {format_list(self.taken_by) or 'the remaining laptops'}{when}"
             case "switch":
@@ -97,6 +97,10 @@ class Interruption:
                 if self.next_step == "displaced":
                     when = f" when {self._end if self.nodes else 'its laptops are back'}"
                 return f"{model} returns {where}{when or ' shortly, if the laptops have room for it'}"
+
+    @property
+    def _delay(self) -> str:
+        return "That limit has started again" if self.next_step == "wait" else "That is later than predicted"
 
     @property
     def _end(self) -> str:

@@ -15,6 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from pathlib import Path
 from typing import ClassVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -96,6 +97,9 @@ def test_an_address_of_something_else_is_refused(store: ModelStore, address: str
 
 
 def test_a_mistyped_name_gets_suggestions(store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    stored = Mock(held=lambda: [Mock(model_id="HuggingFaceTB/SmolLM2-360M-Instruct")])
+    with pytest.raises(UnknownModel, match=r"perhaps HuggingFaceTB/SmolLM2-360M-Instruct( or smollm2-135m)?\. "):
+        resolve("smolm2-360m", stored)
     with pytest.raises(UnknownModel, match=r"no model is called 'smolm2-135m'.*smollm2-135m"):
         resolve("smolm2-135m", store)
     pull(str(write_tiny_model(tmp_path / "tiny")), store, ignore, "my-model", describe=describe_tiny)

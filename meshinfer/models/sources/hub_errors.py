@@ -19,6 +19,7 @@ from huggingface_hub.errors import (
 from meshinfer.base.display import is_printable_line, without_login
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, UnknownModel
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate
+from meshinfer.base.units import format_list
 from meshinfer.models.sources.http_download import (
     BUSY,
     asked_pause,
@@ -158,7 +159,11 @@ def _unreachable(error: Exception, repository: str) -> MeshinferError:
     elif cdn:
         return _blocked(cdn, repository, reason)
     else:
-        do = f"check the connection, HTTPS_PROXY and HF_ENDPOINT and pull again to continue from here, or {ELSEWHERE}"
+        # Being offline is normal, so only a variable that the user has set is a suspect.
+        named = [
+            name for name in ("HTTPS_PROXY", "HF_ENDPOINT") if os.environ.get(name) or os.environ.get(name.lower())
+        ]
+        do = f"check {format_list(['the connection', *named])} and pull again to continue from here, or {ELSEWHERE}"
     return PeerLost(f"{cdn or endpoint()} cannot be reached for {repository}: {reason}", do=do)
 
 

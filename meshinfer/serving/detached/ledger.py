@@ -50,7 +50,7 @@ _RETURN_SECONDS = 60.0
 """How long a client that has read another version is told to retry, while an absent laptop may have that version."""
 _WANTED_PARTS = 128
 """Maximum number of parts that one acknowledgement asks for. They take 2.3 KB of it."""
-_REFUSED = JournalAck("refused")
+_REFUSED, _FULL, _OFF = JournalAck("refused"), JournalAck("full"), JournalAck("off")
 
 
 class CopyLedger:
@@ -96,7 +96,7 @@ class CopyLedger:
                 self.effects.append(SendJournal(copy, node, is_urgent=False))
         if ack.status == "outdated":
             self.seek_origin(copy)
-        elif ack.status == "refused":
+        elif ack.status != "held":
             self._choose_deputy(copy, view)
             self.effects.append("refusals")
         if ack.status != "held" or (ack.passes_fork and copy.journal.fork) or ack.is_cancelled > copy.is_cancelled:
@@ -200,7 +200,7 @@ class CopyLedger:
         incoming, length = self.incoming.get(header.request_id) or (None, 0)
         holds_for_others = privacy.stores_cache and not view.is_departing
         if privacy.forbids(header) or not (own or incoming or holds_for_others or is_awaited):
-            return _REFUSED
+            return _REFUSED if privacy.stores_cache else _OFF
         if own:
             own.learn_laptop(header.laptop_id)
         if any(each and each.version > update.version for each in (own, incoming)):
@@ -227,10 +227,10 @@ class CopyLedger:
         copy.holders = {node: HolderState() for node in update.holders if node != view.node_id}
         if copy is not own and self.store.is_overfull and not self.store.admits(update.size_bytes, ""):
             self._drop_incoming(header.request_id)  # it would displace a running request
-            return _REFUSED
+            return _FULL
         self.make_room(view.wall_time)
         if copy.is_dropped:
-            return _REFUSED
+            return _FULL
         if copy is not own:
             if copy.journal.usable < (update.length if update.is_ended else length):
                 return _ack(copy, usable=0)
@@ -255,14 +255,14 @@ class CopyLedger:
         self._drop_incoming(update.header.request_id)
         own = self.store.get(update.header.request_id)
         if not (own and own.is_origin and own.version < update.version):
-            return _REFUSED
+            return _FULL
         if own.journal.has_result and not update.is_ended:
             self._take_over(own, update.version.epoch, view, (peer,))
             return JournalAck("outdated")
         own.is_origin, own.successor, own.heard_at = False, peer, view.now
         self.unconfirmed.pop(own.request_id, None)
         self.effects += CopyEffect("stop", own), CopyEffect("changed", own)
-        return _REFUSED
+        return _FULL
 
     def not_saved(
         self, peer: NodeId, update: JournalUpdate, ack: JournalAck, view: CopyView, *, has_older: bool

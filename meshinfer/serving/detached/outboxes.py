@@ -225,7 +225,7 @@ class Outboxes:
         holder, length = copy.holders[node], len(copy.journal.data)
         if ack.status != "held":
             self.go_on_without(copy, holder)
-            holder.is_refusing = True
+            holder.is_refusing, holder.refusal = True, ack.status
         else:
             if ack.usable != holder.usable:
                 holder.behind_since = math.inf

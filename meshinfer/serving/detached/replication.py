@@ -292,11 +292,8 @@ class ReplicatedRequests(DetachedRequests):
             pauses, warned = _OFFERS.delays(), ""
             offer_at = trio.current_time() + next(pauses)
             while refused := self._ledger.refused_copies():
-                text = (
-                    f"no other laptop has room for {len(refused)} of this laptop's files and batches, so they exist only "
-                    "here. Free some disk space on another laptop, or delete some files"
-                )
-                if not warned:
+                text = _one_copy_warning(refused)
+                if text and not warned:
                     _log.warning("%s", text, extra={"topic": WarningTopic.ONE_COPY})
                 if warned != text:
                     self._this_node.mesh.warn(WarningTopic.ONE_COPY, warned := text)
@@ -485,3 +482,14 @@ class ReplicatedRequests(DetachedRequests):
             await trio.sleep(ARRIVAL_SECONDS)
             self._ledger.expire(self._view())
             self._act()
+
+
+def _one_copy_warning(refused: Sequence[RequestCopy]) -> str:
+    """Say why these requests have no second copy. Empty if the reasons pass by themselves."""
+    reasons = {holder.refusal for copy in refused for holder in copy.holders.values() if holder.is_refusing}
+    what = f"{len(refused)} of this laptop's files and batches, so they exist only here"
+    if "full" in reasons:
+        return f"no other laptop has room for {what}. Delete some with `meshinfer batch rm`, or check the others' disks"
+    if "off" in reasons:
+        return f"no other laptop stores {what}. Run `meshinfer cache on` on another laptop"
+    return ""

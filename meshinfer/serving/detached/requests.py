@@ -320,7 +320,9 @@ class DetachedRequests:
                     nursery.cancel_scope.cancel()
         except Exception:  # a bug must end one request, not the agent
             log.exception("request %s failed", copy.header.handle)
-            self._abort_unless_stopped(copy, writer, MeshinferError("internal error", do="see the log of this node"))
+            self._abort_unless_stopped(
+                copy, writer, MeshinferError("internal error", do="`meshinfer logs` on that laptop shows it")
+            )
         finally:
             writer.done.set()
             if self._writers.get(copy.request_id) is writer:

@@ -42,6 +42,8 @@ class HolderState:
     behind_since: float = math.inf
     """When the holder began to lack something, or last made progress."""
     is_refusing: bool = False
+    refusal: str = ""
+    """The `JournalAck.status` of its last refusal."""
 
 
 @dataclass(eq=False, slots=True)

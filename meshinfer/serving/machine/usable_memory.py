@@ -247,7 +247,9 @@ class UsableMemory:
             if most != card.memory_ceiling_bytes and (most > usable or card.memory_ceiling_bytes):
                 self._announce(memory_ceiling_bytes=most)
             if not self._gpu_free:
-                self._warn_if_short(card.memory_promised_bytes, usable)
+                # A fixed size, the device's limit and a failed allocation lower the offer too, but no program does.
+                is_taken = reading < most and now >= self._got_until
+                self._warn_if_short(card.memory_promised_bytes if is_taken else 0, usable)
 
     def _offered_bytes(self, room_bytes: int, *, follows: bool) -> int:
         return offered_bytes(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -70,7 +71,7 @@ def test_uploads_and_reserved_results_count_towards_a_keys_share(tmp_path: Path)
     assert (upload.is_closed, store.used_bytes) == (True, 0)
 
 
-@pytest.mark.parametrize(("key_id", "status"), [("", "held"), ("guest", "refused")])
+@pytest.mark.parametrize(("key_id", "status"), [("", "held"), ("guest", "full")])
 def test_a_deputy_refuses_a_copy_beyond_its_keys_share(tmp_path: Path, key_id: str, status: str):
     update = JournalUpdate(
         header_of("a", key_id), JournalVersion(1, NodeId("one")), (), 0, 9, 0, b"", size_bytes=50_000
@@ -78,9 +79,16 @@ def test_a_deputy_refuses_a_copy_beyond_its_keys_share(tmp_path: Path, key_id: s
     assert ledger_of(DiskStore(tmp_path, 100_000)).receive(NodeId("one"), update, VIEW, CopyPrivacy()).status == status
 
 
+def test_a_deputy_that_has_room_does_not_call_itself_full(tmp_path: Path):
+    update = JournalUpdate(header_of("a"), JournalVersion(1, NodeId("one")), (), 0, 9, 0, b"", size_bytes=10)
+    receive = partial(ledger_of(DiskStore(tmp_path, 100_000)).receive, NodeId("one"), update)
+    assert receive(replace(VIEW, is_departing=True), CopyPrivacy()).status == "refused"
+    assert receive(VIEW, CopyPrivacy(stores_cache=False)).status == "off"
+
+
 @pytest.mark.parametrize(
     ("size_bytes", "has_ended", "status", "is_origin"),
-    [(30_000, False, "held", True), (60_000, False, "refused", False), (60_000, True, "outdated", True)],
+    [(30_000, False, "held", True), (60_000, False, "full", False), (60_000, True, "outdated", True)],
 )
 def test_one_of_two_origins_goes_on_without_room_for_both_versions(
     tmp_path: Path, size_bytes: int, has_ended: bool, status: str, is_origin: bool

@@ -173,6 +173,17 @@ async def test_a_shortage_under_loaded_models_is_reported_once(
     assert caplog.text.count("may swap") == 1
 
 
+@pytest.mark.parametrize("limit", [0, 4 * GIB])
+async def test_other_programs_are_not_blamed_for_a_failed_allocation(
+    limit: int, nursery: trio.Nursery, autojump_clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    machine = Machine(nursery, memory_limit_bytes=limit)
+    machine.card = replace(machine.card, memory_promised_bytes=3 * GIB)
+    machine.memory.ran_out(GIB)
+    await trio.sleep(60)
+    assert "other programs" not in caplog.text
+
+
 def test_the_memory_of_a_child_process_counts_as_held() -> None:
     before = children_bytes()
     program = f"held = b'1' * {200 * MIB}; print(flush=True); input()"

@@ -250,7 +250,7 @@ async def test_a_model_that_cannot_go_on_waits_as_was_announced(
             await trio.sleep(150)
             (report,) = own.serving.planner_client.interruptions.all()
             for each in (report, response.reports[0]):
-                assert f"does not run from disk because {why}" in each.text
+                assert f"cannot go on from disk because {why}" in each.text
             with pytest.raises(NodeAway):
                 await ask(cluster)
             cluster.network.heal()

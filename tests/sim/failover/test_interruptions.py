@@ -199,7 +199,7 @@ async def test_a_wait_that_starts_again_says_why(autojump_clock: MockClock) -> N
         await trio.sleep(8)
         cluster.stop(cluster.nodes[1])
         await trio.sleep(10)
-        assert "has increased because node1 was back briefly" in reports(cluster)[0].text
+        assert "limit has started again, because node1 was back briefly" in reports(cluster)[0].text
 
 
 async def test_a_countdown_rises_only_with_a_reason(autojump_clock: MockClock) -> None:
@@ -211,4 +211,4 @@ async def test_a_countdown_rises_only_with_a_reason(autojump_clock: MockClock) -
         await trio.sleep(15)
         (after,) = reports(cluster)
         assert after.seconds > before.seconds
-        assert ("has increased because" in before.text, "has increased because" in after.text) == (False, True)
+        assert ("later than predicted" in before.text, "later than predicted" in after.text) == (False, True)

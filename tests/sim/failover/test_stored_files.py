@@ -382,6 +382,7 @@ async def test_a_full_deputy_is_replaced_or_the_only_copy_is_reported(autojump_c
         database = fill_disk(other)
         await upload(origin, "only")
         await cluster.until(lambda: origin.serving.this_node.own_card().warning_topic == WarningTopic.ONE_COPY)
+        assert "no other laptop has room" in origin.serving.this_node.own_card().warning
         del database.write
         await cluster.until(lambda: not origin.serving.this_node.own_card().warning, 120)
         assert has(other, "text of only")

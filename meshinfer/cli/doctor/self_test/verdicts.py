@@ -147,6 +147,8 @@ def judge_memory(runner: RunnerMemory, device: Literal["cpu", "metal", "cuda"]) 
         return Finding("memory", f"{text}; {excess:.0%} above the promise", state=state)
     if device != "cpu" and runner.peak_arrays > runner.promised_arrays * (1 + MEMORY_EXCESS):
         return Finding("memory", f"{text}; the arrays exceed their share", state="notice")
+    if peak > runner.promised:
+        text += f"; the excess is within the node's reserve of {MEMORY_EXCESS:.0%}"
     return Finding("memory", text)
 
 
