@@ -223,7 +223,7 @@ async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:
     start(agent.deletions.run, name="deleted models")
     start(agent.followed.run, name="followed models")
     start(agent.namesakes.run, name="namesakes")
-    start(refresh_card, network.own_card, agent.store, agent.parts, agent.transfers, mesh.topology, name="refresh card")
+    start(refresh_card, network.own_card, agent.store, agent.parts, agent.transfers, mesh, name="refresh card")
     start(keep_name_distinct, network.own_card, mesh, network.roster, name="distinct name")
     start(_give_way, network.pieces, network.right_of_way, agent.serving, name="give way")
     start(keep_renewed, agent.store, agent.parts, name="older models")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TypedDict
 
 import trio
@@ -30,7 +30,7 @@ from meshinfer.system.files import stamp_of
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.topology.card import HeldModel, HeldPart, ModelVersion, NodeCard, TransferReport
-from meshinfer.topology.graph import Topology, quantise
+from meshinfer.topology.graph import quantise
 
 log = logging.getLogger("meshinfer.agent")
 
@@ -121,7 +121,7 @@ def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> t
 
 
 async def refresh_card(
-    own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, topology: Callable[[], Topology]
+    own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, mesh: Mesh
 ) -> None:
     """Keep the card up to date with changes outside this process: models on disk, extras, and the machine's load."""
     others, polled_at = OthersLoad(), trio.current_time()
@@ -137,7 +137,7 @@ async def refresh_card(
 
     while True:
         await own_dormancy().sleep_to_refresh(LOOK_AROUND_SECONDS)
-        state, noted, free_bytes = await trio.to_thread.run_sync(poll, own_card.card, topology().nodes)
+        state, noted, free_bytes = await trio.to_thread.run_sync(poll, own_card.card, mesh.topology().nodes)
         own_card.update(disk_free_bytes=int(quantise(free_bytes)))
         if state != scanned or trio.current_time() >= scanned_at + RESCAN_SECONDS:
             scanned, scanned_at = state, trio.current_time()
@@ -148,6 +148,8 @@ async def refresh_card(
         if trio.current_time() >= polled_at + LOOK_SECONDS:
             polled_at = trio.current_time()
             load = await trio.to_thread.run_sync(others.look)
+            if others.is_starved:
+                mesh.note_starved()
             if is_news(own_card.card, load):
                 own_card.update(load=load)
 

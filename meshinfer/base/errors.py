@@ -12,6 +12,8 @@ import re
 from collections.abc import Mapping
 from typing import Any, ClassVar, TypedDict
 
+from meshinfer.base.node_names import with_names
+
 _COMMAND = re.compile(r"`(meshinfer [^`]+)`")
 _PLACEHOLDER = re.compile(r"[ =][A-Z_]{3,}(?![^ =])|…")
 
@@ -26,7 +28,7 @@ class ErrorFacts(TypedDict, total=False):
 
 
 class MeshinferError(Exception):
-    """An error that a person or a caller can act on.
+    """An error that a person or a caller can act on. A node's id in its texts is replaced by the node's name.
 
     Args:
         what: what was wrong, with its numbers or names.
@@ -52,9 +54,9 @@ class MeshinferError(Exception):
         summary: str = "",
         command: str = "",
     ) -> None:
-        self.what, self.expected, self.do = what, expected, do
+        self.what, self.expected, self.do = map(with_names, (what, expected, do))
         self.reason, self.node = reason or self.default_reason, node
-        self._summary, self._command = summary, command
+        self._summary, self._command = with_names(summary), command
         super().__init__(str(self))
 
     @property

@@ -86,3 +86,30 @@ def nodes_named(text: str, names: Mapping[NodeId, str], *, least_of_id: int = 6)
         or [node for node, name in names.items() if is_called(text, node, name)]
         or [node for node in names if len(text) >= least_of_id and node.endswith(text)]
     )
+
+
+def the_node_named(
+    text: str,
+    live: Mapping[NodeId, str],
+    away: Mapping[NodeId, str],
+    *,
+    may_be_away: bool = False,
+    least_of_id: int = 6,
+) -> NodeId:
+    """The one node that a user means by `text`. A live node takes precedence over one of the same name that is away.
+
+    Raises:
+        BadInput: there is none, there are several, or it is away and may not be.
+    """
+    names = {**away, **live}
+    found = nodes_named(text, names, least_of_id=least_of_id)
+    found = [node for node in found if node in live] or found
+    if not found:
+        known = ", ".join(sorted({*names.values()})[:16])
+        raise BadInput(f"no laptop is called {text[:128]!r}", do=f"name one of {known}")
+    if found[0] not in live and not may_be_away:
+        raise BadInput(f"{names[found[0]]} is away", do="bring it back, or name a laptop that is here")
+    if found[1:] and found[0] in live:
+        known = ", ".join(f"{names[node]} ({node[-8:]})" for node in found[:8])
+        raise BadInput(f"{len(found)} laptops match {text[:128]!r}", do=f"name the end of one's id: {known}")
+    return found[0]

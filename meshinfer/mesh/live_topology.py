@@ -12,6 +12,7 @@ from collections.abc import Callable
 import trio
 
 from meshinfer.base.change_signal import ChangeSignal
+from meshinfer.base.node_names import called
 from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.view import View
@@ -73,7 +74,7 @@ class LiveTopology:
         live = self._view.live(self._membership.alive_or_suspect(), self._membership.dead(), trio.current_time())
         if live != self._live:
             for node in sorted(live - self._live):
-                log.info("%s joined", self._view.called(node))
+                log.info("%s joined", called(node))
             self._live = live
             self._substance_changed = True
             self._on_others()

@@ -17,6 +17,7 @@ from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.ticks import PULSE_SECONDS, move_on_at_tick, tick_seconds
 from meshinfer.mesh.membership import FailureTimeouts, Membership
 from meshinfer.mesh.membership_events import Connected, Effect, Event, Late, PingAnswered, TimePassed
+from meshinfer.mesh.standstills import Standstills, sleepless_time
 from meshinfer.system.hardware.power import suspended_seconds
 
 log = logging.getLogger(__name__)
@@ -119,11 +120,12 @@ class MembershipDriver:
         self._suspended_seconds = suspended_seconds()
         """Total suspension time of the machine at `_last_run`."""
         self._resuming = Resuming()
+        self.standstills = Standstills()
 
     async def run(self) -> None:
         """Drive the timers until cancelled."""
         watch = self._wakeup_changed.watch()
-        self._last_run = trio.current_time()
+        self._last_run, self.standstills.started_at = trio.current_time(), sleepless_time()
         while True:
             wakeup = self._membership.next_wakeup()
             self._tick_seconds = tick_seconds(TICK_SECONDS, PULSE_SECONDS)
@@ -138,13 +140,15 @@ class MembershipDriver:
         now = trio.current_time()
         # Report a stall (`Late`) before any other event. Otherwise this node's own stall would make its neighbours time
         # out.
-        late = self._stalled_seconds(now)
+        late, slept = self._stalled_seconds(now)
         if late >= LATE_SECONDS:
             level = logging.INFO if late >= LATE_TO_TELL_SECONDS else logging.DEBUG
             log.log(level, "this node was suspended or blocked for %.1f s", late)
             self._resuming.stood_still(late, now, in_company=bool(self._membership.alive_or_suspect()))
+            self.standstills.stood_still(late, sleepless_time(), was_asleep=slept >= LATE_SECONDS)
             self._handle(Late(late), now)
         if self._is_asleep():
+            self.standstills.stood_still(self._tick_seconds * 2, sleepless_time(), was_asleep=True)
             self._resuming.stood_still(math.inf, now, in_company=bool(self._membership.alive_or_suspect()))
         if isinstance(event, Connected | PingAnswered):
             self._resuming.heard(now)
@@ -166,10 +170,11 @@ class MembershipDriver:
         for effect in self._membership.handle(event, now):
             self._perform(effect)
 
-    def _stalled_seconds(self, now: float) -> float:
-        """How long this node stalled since the last call."""
+    def _stalled_seconds(self, now: float) -> tuple[float, float]:
+        """How long this node stalled since the last call, and for how much of that time it was suspended."""
         suspended = suspended_seconds()
-        late = max(0.0, now - self._last_run - self._tick_seconds) + max(0.0, suspended - self._suspended_seconds)
+        slept = max(0.0, suspended - self._suspended_seconds)
+        late = max(0.0, now - self._last_run - self._tick_seconds) + slept
         if self._last_run < math.inf:
             self._last_run, self._suspended_seconds = now, suspended
-        return late
+        return late, slept

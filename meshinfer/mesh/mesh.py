@@ -29,6 +29,7 @@ from trio import TaskStatus
 
 from meshinfer.base.change_signal import Watch
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.node_names import called, known_names, note_models, note_name
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.config import PROBE_BYTES_PER_HOUR
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
@@ -38,6 +39,7 @@ from meshinfer.mesh.connection_warnings import ConnectionWarnings
 from meshinfer.mesh.connector import Connector
 from meshinfer.mesh.dial_plan import DialPlan
 from meshinfer.mesh.discovery import AnotherMesh, Discovery, Hint, Self
+from meshinfer.mesh.dropouts import Dropouts
 from meshinfer.mesh.gossip import Gossip
 from meshinfer.mesh.indirect import IndirectProbes
 from meshinfer.mesh.key_copies import KeyCopies
@@ -74,6 +76,7 @@ from meshinfer.mesh.responder import Alias
 from meshinfer.mesh.roster_keeper import RosterKeeper
 from meshinfer.mesh.routes import Routes, Routing
 from meshinfer.mesh.stalls import StallWatch
+from meshinfer.mesh.standstills import sleepless_time
 from meshinfer.mesh.unreached import UnreachedNodes
 from meshinfer.mesh.view import MergeResult, View
 from meshinfer.topology.card import NodeCard, SeatState
@@ -82,6 +85,7 @@ from meshinfer.topology.link import Link
 from meshinfer.transport.addresses import parse_address
 from meshinfer.transport.base import GossipReceived, KeyCopied, PeerConnected, PeerDisconnected, Transport
 from meshinfer.transport.router import Router
+from meshinfer.wire.dropouts import Dropout
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.warning_topics import WarningTopic
 
@@ -159,9 +163,11 @@ class Mesh:
         self._transport, self._own_card, self._settings = transport, own_card, settings
         self._own = transport.node_id
         self._roster = roster
+        _note_names(own_card.card)
         self._membership = Membership()
         self._driver = MembershipDriver(self._membership, self._perform, settings.is_asleep)
         self._view = View(sign(own_card.card, (), transport.sign))
+        self._dropouts = Dropouts(transport, self._driver.standstills, self.call)
         self._pinger = Pinger(transport, self._on_ping)
         self._gossip = Gossip(
             transport,
@@ -310,6 +316,14 @@ class Mesh:
         members = [each for each in self._membership.members() if not self.is_removed(each.node)]
         return member_reports(names, members, self._name_of, self._is_stalling, trio.current_time())
 
+    def dropouts(self) -> list[Dropout]:
+        """The recent losses of neighbours, oldest first."""
+        return [each for each in self._dropouts.all() if not self.is_removed(each.node_id)]
+
+    def note_starved(self) -> None:
+        """Report that other programs leave this node hardly any processor time."""
+        self._driver.standstills.starved(sleepless_time())
+
     def statistics(self) -> MeshStatistics:
         return MeshStatistics(
             members=dict(Counter(member.state for member in self.members())),
@@ -377,6 +391,7 @@ class Mesh:
                 await self._gossip.publish()  # publish first, so that early peers pull a card with addresses
                 nursery.start_soon(self._read_events, name="transport events")
                 nursery.start_soon(self._driver.run, name="membership")
+                nursery.start_soon(self._dropouts.run, name="dropouts")
                 nursery.start_soon(self._follow_own_card, name="own card")
                 nursery.start_soon(self._topology.run, name="topology changes")
                 nursery.start_soon(self._run_housekeeping, name="lifetimes")
@@ -441,6 +456,7 @@ class Mesh:
         watch = self._own_card.changes.watch()
         async for _ in watch:
             before, seats = seats, _seats(self._own_card.card)
+            _note_names(self._own_card.card)
             self._gossip.announce_soon(urgent=seats != before)
             self._topology.input_changed(substance=True)
 
@@ -451,7 +467,19 @@ class Mesh:
                 self._stalls.update_warnings()
             self._warnings.check_unreached(self.topology().by_id, trio.current_time(), HOUSEKEEPING_SECONDS)
             self._view.expire(trio.current_time())
+            self._update_pace()
             self._topology.input_changed()
+
+    def _update_pace(self) -> None:
+        """Announce how promptly this node responds, and blame no link for the delays of its ends."""
+        self._own_card.update(pace=self._driver.standstills.pace(sleepless_time()))
+        for peer in self._transport.peers():
+            if self._has_slow_end(peer):
+                self._pinger.forget_losses(peer)
+
+    def _has_slow_end(self, peer: NodeId) -> bool:
+        heard = self._view.get(peer)
+        return self._own_card.card.pace != "prompt" or (heard is not None and heard.card.pace != "prompt")
 
     # --- incoming events ------------------------------------------------------------------------
 
@@ -465,6 +493,7 @@ class Mesh:
         if result == "outbid":
             self._key_copies.outbid(heard.card, trio.current_time())
             return
+        _note_names(heard.card)
         self._driver.tell(CardHeard(heard.author, heard.card.incarnation, heard.card.leaving))
         if heard.author != self._own:
             self._driver.tell(Accused(heard.author, heard.suspects))
@@ -498,10 +527,13 @@ class Mesh:
 
     def _on_hint(self, hint: Hint) -> None:
         if isinstance(hint, AnotherMesh):
-            log.warning("%s", hint.message)
+            # It names other people's laptops, so it is logged apart from what this node shares (`serving.logs`).
+            logging.getLogger(Discovery.__module__).warning("%s", hint.message)
         elif hint.node_id == self._own:
             self._key_copies.claimed(hint.addresses, trio.current_time())
         else:
+            if hint.node_id not in known_names():  # anybody can send a hint, so it replaces no name
+                note_name(hint.node_id, hint.name)
             self._unreached.announced(hint.node_id, hint.name, hint.platform, hint.start, trio.current_time())
             self._dial_plan.learn(hint.node_id, hint.addresses, trio.current_time(), fresh=True)
             self._connector.reconsider()
@@ -519,7 +551,15 @@ class Mesh:
                 level = logging.DEBUG if is_minor else logging.INFO
                 if self._is_stalling(node):  # the warning says it once, whereas the state changes every few seconds
                     level = logging.DEBUG
-                log.log(level, "%s %s: %s", self._view.called(node), _STATE_TEXTS[new], cause)
+                log.log(level, "%s %s: %s", called(node), _STATE_TEXTS[new], cause)
+                if new == "dead":
+                    heard = self._view.get(node)
+                    is_overloaded = heard is not None and heard.card.pace == "overloaded"
+                    self._dropouts.lost(node, is_overloaded=is_overloaded, has_hung_up=node in self.hung_up())
+                elif new == "left":
+                    self._dropouts.left(node)
+                else:
+                    self._dropouts.back(node)
                 if new == "suspect":
                     self._check_path(node)
                 if self._paths and new == "suspect":
@@ -600,6 +640,11 @@ class Mesh:
         # joins a mesh of thirty would dial all of them, instead of only its neighbours.
         present = self._view.nodes() - self._membership.dead().keys()
         return wanted(self._own, present, self._dial_plan.nodes(), self._dial_plan.failing(trio.current_time()))
+
+
+def _note_names(card: NodeCard) -> None:
+    note_name(card.node_id, card.name)
+    note_models(each.model_id for each in (*card.models, *card.parts, *card.rank_parts))
 
 
 def _seats(card: NodeCard) -> frozenset[tuple[InstanceId, int, int, SeatState]]:

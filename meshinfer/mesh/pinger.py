@@ -164,6 +164,9 @@ class PingEstimate:
     def lost(self) -> None:
         self._outcomes.append(False)
 
+    def forget_losses(self) -> None:
+        self._outcomes = deque([True] * len(self._outcomes), maxlen=LOSS_WINDOW)
+
     def link(self, source: NodeId, target: NodeId, now: float) -> Link | None:
         """The link to announce; None before the first reply."""
         if self.measured_at is None:
@@ -240,6 +243,11 @@ class Pinger:
     def forget(self, peer: NodeId) -> None:
         """`peer` is no longer a member: drop its measurements."""
         self._estimates.pop(peer, None)
+
+    def forget_losses(self, peer: NodeId) -> None:
+        """Count the recent pings to `peer` as answered, because one end has stood still and the link is not at fault."""
+        if estimate := self._estimates.get(peer):
+            estimate.forget_losses()
 
     def rtt_seconds(self, peer: NodeId) -> float:
         """Smoothed round trip to `peer`; 0 before its first reply."""

@@ -22,6 +22,7 @@ import trio
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.base.node_names import note_name
 from meshinfer.topology.card import NodeCard
 from meshinfer.transport.base import Transport
 from meshinfer.transport.keyring import CATCH_UP_SECONDS, Keyring
@@ -60,6 +61,7 @@ class RosterKeeper:
         self._transport, self._keyring, self._home = transport, keyring, home
         self._in_thread, self._make_code = in_thread, make_code
         self.roster = self._stored = roster
+        _note_names(roster)
         self.on_removal: Callable[[frozenset[NodeId]], None] = lambda _nodes: None
         """Called with the ids of nodes that have just lost their membership."""
         self.on_new_ids: Callable[[], None] = lambda: None
@@ -272,6 +274,7 @@ class RosterKeeper:
 
     def _use(self, roster: Roster) -> None:
         """Make `roster` the current one. Peers that have proved the current key become members, except removed ones."""
+        _note_names(roster)
         self._keyring.change(map(key_of, roster.codes))
         self.removed = frozenset(roster.removed) - roster.member_ids
         self._confirmed_key_ids = {
@@ -312,3 +315,8 @@ class RosterKeeper:
 
     def _called(self, node: NodeId) -> str:
         return next((each for each in self.roster.members if each.node_id == node), RosterEntry(node)).called
+
+
+def _note_names(roster: Roster) -> None:
+    for each in roster.members:
+        note_name(each.node_id, each.name)

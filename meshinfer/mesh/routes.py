@@ -17,6 +17,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.node_names import called
 from meshinfer.mesh.addresses import nearness, worth_dialling
 from meshinfer.mesh.dial_plan import ADDRESSES_PER_NODE
 from meshinfer.mesh.view import View
@@ -128,7 +129,7 @@ class Routes:
         return [relay for _, _, relay in sorted(found)]
 
     def called(self, peer: NodeId) -> str:
-        return self._view.name(peer) or self._view.called(peer)
+        return called(peer)
 
     def _is_present(self, node: NodeId) -> bool:
         heard = self._view.get(node)

@@ -172,10 +172,6 @@ class View:
         heard = self.get(node)
         return heard.card.name if heard else ""
 
-    def called(self, node: NodeId) -> str:
-        """Return a display name: the name on the node's card, or else the end of its id (ids share a prefix)."""
-        return self.name(node) or f"node …{node[-8:]}"
-
     @property
     def count(self) -> int:
         """Number of announcements held, this node's own included."""

@@ -38,10 +38,11 @@ from typing import TYPE_CHECKING
 import trio
 from trio import TaskStatus
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError, Refused
+from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
 from meshinfer.base.ids import NodeId
 from meshinfer.testing.clocks import shared_time
 from meshinfer.transport.base import (
+    CHECK_PEER,
     MAX_GOSSIP_BYTES,
     GossipReceived,
     Handler,
@@ -50,6 +51,8 @@ from meshinfer.transport.base import (
     PeerDisconnected,
     TransportEvent,
     TransportStatistics,
+    no_reply,
+    unknown_method,
 )
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 
@@ -331,7 +334,7 @@ class SimNetwork:
             return
         connection.lost = True
         for call in connection.calls:
-            call.settle(b"", PeerLost("the connection broke during the call", do="use another node"))
+            call.settle(b"", PeerLost("the connection broke", do=CHECK_PEER))
         for node in pair:
             (peer,) = pair - {node}
             if node in self._running:
@@ -434,7 +437,7 @@ class SimTransport:
         callee = self.network.running(peer)
         if connection is None or callee is None or callee._nursery is None:  # noqa: SLF001
             await trio.lowlevel.checkpoint()
-            raise PeerLost(f"not connected to {peer}", do="use another node")
+            raise PeerLost(f"not connected to {peer}", do=CHECK_PEER)
         self._calls_sent += 1
         call = _PendingCall()
         connection.calls.add(call)
@@ -445,7 +448,7 @@ class SimTransport:
         finally:
             connection.calls.discard(call)
         if not call.done.is_set():
-            call.settle(b"", DeadlineExceeded(f"{method} on {peer} did not end in {timeout_seconds:g} s"))
+            call.settle(b"", no_reply(peer, timeout_seconds))
         if call.error is not None:
             self._calls_failed += 1
             raise call.error
@@ -558,7 +561,7 @@ class SimTransport:
     async def _answer(self, caller: NodeId, method: str, payload: bytes) -> bytes:
         handler = self._handlers.get(method)
         if handler is None:
-            raise Refused(f"method {method!r} is not known here", expected=f"one of {', '.join(self._handlers)}")
+            raise unknown_method()
         self._calls_served += 1
         if self.keyring:
             await self.keyring.admit_call(caller, method)

@@ -318,6 +318,10 @@ class ModelFault:
     do: Annotated[str, sized(0, 320)] = field(default="", compare=False)
 
 
+Pace = Literal["prompt", "stalled", "overloaded"]
+"""How a node keeps up with its own timers (`mesh.standstills`). `stalled`: it has just stood still, or slept."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
@@ -466,6 +470,7 @@ class NodeCard:
     memory_ceiling_bytes: Count = 0
     """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
     model_faults: Annotated[tuple[ModelFault, ...], sized(0, MAX_MODEL_FAULTS)] = ()
+    pace: Pace = "prompt"
 
     def avoids(self, model_digest: str, device_id: str = "") -> bool:
         """Whether a model must stay off one of llama.cpp's devices or, by default, off MLX's GPU."""

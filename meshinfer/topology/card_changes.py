@@ -17,6 +17,7 @@ from meshinfer.topology.card import (
     MemoryClaim,
     ModelFault,
     ModelVersion,
+    Pace,
     ReplicaReport,
     RequestSizes,
     SeatReport,
@@ -46,6 +47,7 @@ class CardChanges(TypedDict, total=False):
     # mesh.mesh
     addresses: tuple[str, ...]
     leaving: bool
+    pace: Pace
     # mesh.own_card
     warning: str
     warning_topic: str

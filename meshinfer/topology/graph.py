@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import Any
 
 from meshinfer.base.ids import NodeId, digest_hex
+from meshinfer.base.node_names import called
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import Device
 from meshinfer.topology.link import Coordinate, Link, distance_seconds
@@ -73,9 +74,9 @@ class Topology:
         return Topology.of((card for card in self.nodes if card.node_id not in nodes), self.links) if nodes else self
 
     def called(self, node: NodeId) -> str:
-        """A node's display name or, if it is not in the mesh, the end of its id (all ids start alike)."""
+        """A node's name, also if it is away."""
         card = self.by_id.get(node)
-        return card.name if card else f"…{node[-8:]}"
+        return card.name if card else called(node)
 
     @cached_property
     def link_between(self) -> dict[tuple[NodeId, NodeId], Link]:
@@ -193,7 +194,9 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "platform": card.platform,
         "accelerator": card.accelerator,
         "addresses": list(card.addresses),
+        "cpu_cores": card.cpu_cores,
         "load": card.load,
+        "overloaded": card.pace == "overloaded",
         "leaving": card.takes_nothing and not card.paused,
         "paused": card.paused,
         "warning": card.warning,

@@ -23,10 +23,20 @@ from typing import Protocol
 import trio
 from trio import TaskStatus
 
+from meshinfer.base.errors import DeadlineExceeded, Refused
 from meshinfer.base.ids import NodeId
 
 MAX_GOSSIP_BYTES = 64 * 1024
 """The size limit for a gossip message. RPC requests and replies are limited by `wire.codec.MAX_MESSAGE_BYTES`."""
+CHECK_PEER = "`meshinfer doctor` shows whether it is asleep, overloaded or on a bad link"
+
+
+def no_reply(peer: NodeId, seconds: float) -> DeadlineExceeded:
+    return DeadlineExceeded(f"{peer} did not respond in {seconds:.3g} s", do=CHECK_PEER)
+
+
+def unknown_method() -> Refused:
+    return Refused("another laptop is still starting, or runs another version", do="`meshinfer status` shows versions")
 
 
 @dataclass(frozen=True, slots=True)

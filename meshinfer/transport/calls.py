@@ -42,10 +42,9 @@ from meshinfer.base.errors import (
     NoRoom,
     PeerLost,
     ProtocolError,
-    Refused,
 )
 from meshinfer.base.ids import NodeId
-from meshinfer.transport.base import Handler
+from meshinfer.transport.base import CHECK_PEER, Handler, unknown_method
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES, decode, encode
 from meshinfer.wire.messages import CallError
 
@@ -180,7 +179,7 @@ class CallLine:
         finally:
             self.ended = True
             self._to_write.close()
-            lost = PeerLost(f"the connection to {self._peer} broke during the call", do="use another node")
+            lost = PeerLost(f"the connection to {self._peer} broke", do=CHECK_PEER)
             for pending in self._pending.values():
                 pending.settle(b"", lost)
 
@@ -198,14 +197,14 @@ class CallLine:
         """
         async with self._at_once:
             if self.ended:
-                raise PeerLost(f"the connection to {self._peer} is gone", do="use another node")
+                raise PeerLost(f"the connection to {self._peer} is gone", do=CHECK_PEER)
             number = self._last_number = (self._last_number + 1) % 2**32
             pending = self._pending[number] = _PendingCall()
             try:
                 await self._outbox.send(encode_request(number, method, payload))
                 await pending.settled.wait()
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                raise PeerLost(f"the connection to {self._peer} is gone", do="use another node") from None
+                raise PeerLost(f"the connection to {self._peer} is gone", do=CHECK_PEER) from None
             finally:
                 del self._pending[number]
                 if self._retired and not self._pending:
@@ -325,19 +324,19 @@ class CallServer:
         try:
             with trio.move_on_after(HANDLER_SECONDS):
                 return encode_frame(ANSWER, number, await self._run_handler(peer, method, payload))
-            error: MeshinferError = DeadlineExceeded(f"{method} was cancelled after {HANDLER_SECONDS:g} s")
+            error: MeshinferError = DeadlineExceeded(f"another laptop gave up after {HANDLER_SECONDS:g} s")
         except MeshinferError as raised:
             error = raised
         except Exception:  # a bug in a handler must not end the node; its text may be confidential and is not sent
             log.exception("the handler of %s failed", method)
-            error = MeshinferError(f"{method} failed on the other node", do="see that node's log")
+            error = MeshinferError("internal error on another laptop", do="`meshinfer logs LAPTOP` shows it")
         return encode_frame(FAILURE, number, _encode_failure(error))
 
     async def _run_handler(self, peer: NodeId, method: str, payload: bytes) -> bytes:
         handler = self._handlers.get(method)
         if handler is None:
-            known = ", ".join(self._handlers)
-            raise Refused(f"method {method!r} is not known here", expected=f"one of {known}")
+            log.debug("%s has called the unknown method %r", peer, method)
+            raise unknown_method()
         self.served += 1
         answer = await handler(peer, payload)
         if len(answer) > MAX_MESSAGE_BYTES:

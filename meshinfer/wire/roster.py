@@ -27,6 +27,7 @@ from typing import Annotated
 
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.ids import NodeId
+from meshinfer.base.node_names import called
 from meshinfer.base.wire_ids import WireNodeId
 from meshinfer.wire.codec import encode
 
@@ -78,7 +79,7 @@ class RosterEntry:
 
     @property
     def called(self) -> str:
-        return self.name or f"node …{self.node_id[-8:]}"
+        return self.name or called(self.node_id)
 
 
 @dataclass(frozen=True, slots=True)

@@ -379,7 +379,7 @@ def test_constraint_on_an_unknown_node_is_refused():
     preview = plan(mesh(node_card("ada")), card, SMALL, Constraints(nodes=(NodeId("nobody-by-this-name"),)))
     assert preview.plans == ()
     assert preview.refusals[0].constraint == "nodes"
-    assert "…his-name is not in the mesh now" in preview.refusals[0].explanation
+    assert "…his-name is away" in preview.refusals[0].explanation
 
 
 # --- refusals -----------------------------------------------------------------------------------
@@ -508,7 +508,7 @@ def test_manual_placement_may_be_worse_than_the_plan():
         (by_hand("ada", "bea", layers=(0, 3, 8)), "cut", "cannot be cut before layer 3. It can be cut before layers 2"),
         (by_hand("ada", "bea", layers=(0, 2, 7)), "cut", "all 8 layers"),
         (by_hand("ada", "old", layers=(0, 4, 8)), "nodes", "old is leaving"),
-        (by_hand("ada", "eve", layers=(0, 4, 8)), "nodes", "not in the mesh"),
+        (by_hand("ada", "eve", layers=(0, 4, 8)), "nodes", "is away"),
         (by_hand("ada", "bea", layers=(0, 2, 8)), "memory", "bea needs 60"),
         (by_hand("ada", "ada", layers=(0, 4, 8), workload=Workload(131_073, 1)), "context", "131072 tokens at most"),
         (replace(by_hand("ada", layers=(0, 8)), model_digest="f" * 8), "model", "with digest ffffffff"),

@@ -302,9 +302,11 @@ class LinkProber:
     def _update_announced(self, now: float) -> None:
         """Update the announced figures from the estimates, and log links that become degraded or recover."""
         changes: set[LinkChange] = set()
+        overloaded = {card.node_id for card in self._topology().nodes if card.pace == "overloaded"}
         for peer, state in self._states.items():
             was_degraded = state.announced.degraded
-            changes.add(state.update_announced(now))
+            has_overloaded_end = not overloaded.isdisjoint((peer, self._transport.node_id))
+            changes.add(state.update_announced(now, has_overloaded_end=has_overloaded_end))
             if state.announced.degraded != was_degraded:
                 log.log(
                     logging.INFO if was_degraded else logging.WARNING,

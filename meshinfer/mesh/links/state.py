@@ -166,10 +166,10 @@ class LinkState:
         if report.bandwidth_bytes_per_second:
             self.reported.add_bandwidth(report.bandwidth_bytes_per_second, 0.0, now)
 
-    def update_announced(self, now: float) -> LinkChange:
-        """Update the announced figures from the estimates."""
+    def update_announced(self, now: float, *, has_overloaded_end: bool = False) -> LinkChange:
+        """Update the announced figures from the estimates. An overloaded end slows them down, but degrades no link."""
         path, before = self.current, self.announced
-        self._health.update(path.rtt.value, path.bandwidth_out.value, now)
+        self._health.update(*((0.0, 0.0) if has_overloaded_end else (path.rtt.value, path.bandwidth_out.value)), now)
         self.announced = AnnouncedFigures(
             _with_hysteresis(before.bandwidth_bytes_per_second, path.bandwidth_out.value),
             _with_hysteresis(before.rtt_seconds, path.rtt.value),

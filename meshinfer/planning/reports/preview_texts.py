@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
+from meshinfer.base.node_names import called
 from meshinfer.base.units import format_bytes, format_layers
 from meshinfer.planning.costs.all_reduce import can_add_up, machine_of
 from meshinfer.planning.files.disk_limits import space_bytes
@@ -80,7 +81,7 @@ def name(topology: Topology, node_id: NodeId) -> str:
     """Name of a node, with the end of its id if the name is empty or not unique."""
     card = topology.by_id.get(node_id)
     if card is None or not card.name:
-        return f"…{node_id[-8:]}"
+        return called(node_id)
     shared = Counter(node.name for node in topology.nodes)[card.name] > 1
     return f"{card.name} (…{node_id[-8:]})" if shared else card.name
 
@@ -362,8 +363,8 @@ def _parts(memory: Sequence[SeatMemory]) -> str:
 def not_alive(topology: Topology, node_ids: Sequence[NodeId]) -> str:
     """Explain that nodes named by the operator or by a placement are not in the mesh."""
     return (
-        f"{names(topology, node_ids)} {verb(node_ids, 'is', 'are')} not in the mesh now. "
-        f"`meshinfer status` shows the {len(topology.nodes)} live nodes."
+        f"{names(topology, node_ids)} {verb(node_ids, 'is', 'are')} away. "
+        f"Bring {verb(node_ids, 'it', 'them')} back, or plan for the laptops that are here."
     )
 
 

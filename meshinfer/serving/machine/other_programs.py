@@ -6,6 +6,7 @@ substitute: it counts the node's own runners, so a node that serves would look b
 
 from __future__ import annotations
 
+import hashlib
 import os
 import threading
 import time
@@ -42,6 +43,14 @@ DISTURBING_CORES = 0.5
 
 The agent and the system alone sometimes use that much.
 """
+_FULL_SHARE = 0.8
+"""Other programs' share of all cores from which a node tries how much of a core it can still get."""
+_STARVED_SHARE = 0.15
+"""A node that gets less of a core is overloaded. A build that fills all cores leaves it about a half."""
+_TRIAL_SECONDS = 0.03
+"""The processor time of that trial. It must span several time slices, because a thread that wakes gets one at once."""
+_TRIALS = 3
+"""All of this many trials must be slow, so that a burst of work is no overload."""
 _COUNTED_TWICE = frozenset({"guest", "guest_nice", "interrupt", "dpc"})
 """CPU time fields to skip.
 
@@ -112,6 +121,8 @@ class OthersLoad:
     def __init__(self) -> None:
         self._before = read_cpu_seconds()
         self.share = 0.0
+        self.is_starved = False
+        """Whether other programs left this process hardly any processor time at the last look."""
 
     def look(self) -> float:
         """Measure now, and return the smoothed share."""
@@ -120,7 +131,17 @@ class OthersLoad:
         if share is not None:
             self.share += SMOOTHING * (share - self.share)
         self._before = now
+        is_full = (self.share if share is None else share) >= _FULL_SHARE
+        self.is_starved = is_full and all(_own_core_share() < _STARVED_SHARE for _ in range(_TRIALS))
         return round(self.share, 2)
+
+
+def _own_core_share() -> float:
+    """Compute for a moment, and return the share of that time for which this thread had a core."""
+    began, computed = time.monotonic(), time.thread_time()
+    while time.thread_time() < computed + _TRIAL_SECONDS:
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 10_000)  # some milliseconds without the GIL
+    return (time.thread_time() - computed) / (time.monotonic() - began)
 
 
 def is_news(card: NodeCard, load: float) -> bool:

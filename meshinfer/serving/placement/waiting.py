@@ -29,6 +29,7 @@ import trio
 from meshinfer.base.errors import MeshinferError, NoRoom, OutOfMemory, PeerLost, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.base.node_names import note_name
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, longest_context
 from meshinfer.planning.failover.failovers import failover_without, repair_from_disk
 from meshinfer.planning.failover.repair import broken_hops
@@ -140,6 +141,7 @@ class NodeWaits:
             since = trio.current_time() - max(0.0, time.time() - each.since)
             self._absences.absent.setdefault(each.card.node_id, replace(each, since=since))
             self._stored.add(each.card.node_id)
+            note_name(each.card.node_id, each.card.name)
 
     async def _store(self) -> None:
         lost = {node: each for node, each in self._absences.absent.items() if node not in self._absences.arrived_at}

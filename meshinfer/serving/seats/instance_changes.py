@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
+from meshinfer.base.node_names import called
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.seats.held_seat import HeldSeat
 
@@ -68,8 +69,8 @@ class SeatInView:
 
     @property
     def gone(self) -> str:
-        """The last eight characters of the id of a lost node of the placement, or "" if none is lost."""
-        return next((node[-8:] for node in self.seat.placement.node_ids if node not in self.not_lost), "")
+        """The name of a lost node of the placement, or "" if none is lost."""
+        return next((called(node) for node in self.seat.placement.node_ids if node not in self.not_lost), "")
 
     @property
     def has_lost_planner(self) -> bool:
@@ -95,7 +96,7 @@ RULES: tuple[tuple[Callable[[SeatInView], object], Decision, str], ...] = (
     (lambda it: it.has_newer_epoch and it.instance.state != "ready", "cut", "epoch {new} is loading in its place"),
     (lambda it: it.has_newer_epoch, "drop", "epoch {new} took its place"),
     (lambda it: it.has_other_placement, "drop", "another placement of the same epoch won"),
-    (lambda it: it.gone, "cut", "node …{gone} is gone"),
+    (lambda it: it.gone, "cut", "{gone} is gone"),
     (lambda it: it.instance.state == "broken", "cut", "another seat failed: {error}"),
     (
         lambda it: it.has_lost_planner and it.is_being_placed,

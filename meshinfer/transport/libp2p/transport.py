@@ -48,6 +48,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.system.files import write_atomically
 from meshinfer.transport.addresses import dialable_hosts, format_address, parse_address
 from meshinfer.transport.base import (
+    CHECK_PEER,
     MAX_GOSSIP_BYTES,
     Handler,
     KeyCopied,
@@ -55,6 +56,8 @@ from meshinfer.transport.base import (
     PeerDisconnected,
     TransportEvent,
     TransportStatistics,
+    no_reply,
+    unknown_method,
 )
 from meshinfer.transport.calls import CallLine, CallServer, check_request
 from meshinfer.transport.home_lock import LAST_PORT, last_port
@@ -428,9 +431,7 @@ class Libp2pTransport:
                 return answer
         finally:
             self._calls_failed += not answered
-        raise DeadlineExceeded(
-            f"{method} on {peer} did not end in {timeout_seconds:g} s", do="use another node, or wait longer"
-        )
+        raise no_reply(peer, timeout_seconds)
 
     def serve(self, method: str, handler: Handler) -> None:
         async def admitted(peer: NodeId, payload: bytes) -> bytes:
@@ -443,7 +444,7 @@ class Libp2pTransport:
         link = self._newest_link(peer)
         if link is None:
             await trio.lowlevel.checkpoint()
-            raise PeerLost(f"not connected to {peer}", do="use another node")
+            raise PeerLost(f"not connected to {peer}", do=CHECK_PEER)
         opening = self._lines.get(peer)
         if (
             opening is None
@@ -461,7 +462,7 @@ class Libp2pTransport:
         ):  # a newer connection took over during the wait
             return await self._line_to(peer)
         if opening.line is None:
-            raise opening.error or PeerLost(f"the connection to {peer} is gone", do="use another node")
+            raise opening.error or PeerLost(f"the connection to {peer} is gone", do=CHECK_PEER)
         return opening.line
 
     async def _carry_calls(self, peer: NodeId, opening: _Opening) -> None:
@@ -478,7 +479,7 @@ class Libp2pTransport:
                 opening.line = CallLine(peer, stream)
             if opening.line is None:
                 # The timeout cancelled a write, so the peer cannot decrypt anything that follows on this connection.
-                opening.error = PeerLost(f"{peer} opened no stream in {OPEN_STREAM_SECONDS} s", do="use another node")
+                opening.error = PeerLost(f"{peer} did not respond in {OPEN_STREAM_SECONDS} s", do=CHECK_PEER)
                 await self._connections.close(opening.link)
             else:
                 opening.done.set()
@@ -487,10 +488,10 @@ class Libp2pTransport:
                     opening.line.retire()
                 await opening.line.run()
         except ProtocolNotSupportedError:
-            opening.error = Refused(f"{peer} does not know {CALLS}")
+            opening.error = unknown_method()
         except Exception as error:  # noqa: BLE001 - any error ends this stream, and the next call opens a new one
             log.debug("no calls to %s: %r", peer, error)
-            opening.error = PeerLost(f"the connection to {peer} is gone", do="use another node")
+            opening.error = PeerLost(f"the connection to {peer} is gone", do=CHECK_PEER)
         finally:
             opening.done.set()
             if stream is not None:

@@ -1,0 +1,106 @@
+"""Remembers the losses of neighbours, and finds their causes.
+
+While a neighbour is away, little is known about it. When it is back, it is asked what happened to it (`standstills`).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import NodeId
+from meshinfer.base.node_names import called
+from meshinfer.base.units import format_wait
+from meshinfer.mesh.standstills import Standstills, sleepless_time
+from meshinfer.transport.base import Call, Transport
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.dropouts import WHY_LOST, Dropout, LossCause, WhyLost
+
+log = logging.getLogger(__name__)
+
+_KEPT = 100
+_RECENT_SECONDS = 24 * 3600.0
+"""How long a loss is reported after its end. It covers a batch that ran overnight."""
+_ASK_SECONDS, _ASKS = 5.0, 4
+"""The time limit of a question and the number of tries. An overloaded node, or one on a bad link, may miss some."""
+_TOLD_SECONDS = 5.0
+"""A shorter loss is logged only with `--verbose`, as weak Wi-Fi causes many."""
+
+
+@dataclass(slots=True)
+class _Loss:
+    report: Dropout
+    at: float
+    """The time of the loss, as `sleepless_time`. Unlike the wall clock, it does not jump."""
+
+
+class Dropouts:
+    """The recent losses of this node's neighbours. Leaving on purpose is no loss."""
+
+    def __init__(self, transport: Transport, standstills: Standstills, call: Call) -> None:
+        self._own, self._standstills, self._call = transport.node_id, standstills, call
+        self._losses = deque[_Loss](maxlen=_KEPT)
+        self._open: dict[NodeId, _Loss] = {}
+        self._ended, self._to_explain = trio.open_memory_channel[_Loss](_KEPT)
+        transport.serve(WHY_LOST, self._on_question)
+
+    def all(self) -> list[Dropout]:
+        since = time.time() - _RECENT_SECONDS
+        return [each.report for each in self._losses if (each.report.back_at or since) >= since]
+
+    def lost(self, node: NodeId, *, is_overloaded: bool, has_hung_up: bool) -> None:
+        """Record a loss with the likeliest cause. `is_overloaded` is from the node's last card."""
+        now = sleepless_time()
+        cause = "ended" if has_hung_up else "overloaded" if is_overloaded else "unknown"
+        report = Dropout(node, time.time(), cause)
+        if not is_overloaded and (own := self._standstills.cause_at(now)) in {"asleep", "frozen"}:
+            report = replace(report, cause=own, is_own_fault=True)
+        self._open[node] = loss = _Loss(report, now)
+        self._losses.append(loss)
+
+    def back(self, node: NodeId) -> None:
+        if loss := self._open.pop(node, None):
+            loss.report = replace(loss.report, back_at=loss.report.lost_at + sleepless_time() - loss.at)
+            with suppress(trio.WouldBlock):  # it then keeps its likeliest cause
+                self._ended.send_nowait(loss)
+
+    def left(self, node: NodeId) -> None:
+        """Take back an open loss: the node's farewell has arrived after its connection was closed."""
+        if (loss := self._open.pop(node, None)) and loss in self._losses:
+            self._losses.remove(loss)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            async for loss in self._to_explain:
+                nursery.start_soon(self._explain, loss)
+
+    async def _explain(self, loss: _Loss) -> None:
+        node = loss.report.node_id
+        for _ in range(_ASKS):
+            try:
+                question = encode(WhyLost(max(0.0, sleepless_time() - loss.at)))
+                theirs = decode(LossCause, await self._call(node, WHY_LOST, question, _ASK_SECONDS)).cause
+            except MeshinferError:
+                await trio.sleep(_ASK_SECONDS)
+                continue
+            own = self._standstills.cause_at(loss.at)
+            # A node's own delays are discounted when it judges others, so the neighbour's cause counts first.
+            is_own = theirs == "network" and own != "network"
+            loss.report = replace(loss.report, cause=own if is_own else theirs, is_own_fault=is_own)
+            break
+        report = loss.report
+        seconds = (report.back_at or report.lost_at) - report.lost_at
+        level = logging.INFO if seconds >= _TOLD_SECONDS else logging.DEBUG
+        why = report.why(called(self._own))
+        log.log(level, "%s was away for %s, because %s.", called(node), format_wait(seconds), why)
+
+    async def _on_question(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        await trio.lowlevel.checkpoint()
+        return encode(LossCause(self._standstills.cause_at(sleepless_time() - decode(WhyLost, payload).seconds_ago)))
