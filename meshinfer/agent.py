@@ -12,7 +12,8 @@ import logging
 import os
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
@@ -25,6 +26,7 @@ from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.api.http.tls import ApiCertificate
 from meshinfer.api.security.auth import is_loopback
+from meshinfer.base.build import build_version
 from meshinfer.base.errors import MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import NodeId
@@ -37,6 +39,8 @@ from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.serving.dormancy import wake_for_request
+from meshinfer.serving.logs.log_file import writing_log
+from meshinfer.serving.logs.wording import LIFETIME
 from meshinfer.serving.machine.gpu_nodes import (
     FurtherNode,
     further_settings,
@@ -65,6 +69,7 @@ from meshinfer.transport.mesh_key import OwnMesh, remember
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 
 log = logging.getLogger("meshinfer.agent")  # named explicitly, because this module can run as `__main__`
+lifetime = logging.getLogger(LIFETIME)
 
 SWITCH_SECONDS = 0.0005
 """How long another thread may hold the GIL while the event loop waits for it.
@@ -152,7 +157,13 @@ async def run_agent(
     llama_kernels.switch(is_on=settings.llama_kernels)
     hide(settings.home, settings.models_path)
     warnings = RecentWarnings()
-    with warnings.listening(), one_agent(settings.home, settings.models_path), listen(settings) as listener:
+    with (
+        warnings.listening(),
+        one_agent(settings.home, settings.models_path),
+        writing_log(settings.home, [settings.models_path], [settings.api_key]),
+        _logging_start_and_end(),
+        listen(settings) as listener,
+    ):
         certificate = await trio.to_thread.run_sync(ApiCertificate.of, settings)
         setup = await AgentSetup.measure(settings, on_step, further)
         while True:
@@ -163,6 +174,25 @@ async def run_agent(
             if not agent.is_identity_spent:
                 return
             setup = await setup.with_new_identity()
+
+
+@contextmanager
+def _logging_start_and_end() -> Generator[None]:
+    """Note in the log when and why the agent ran and ended. Its terminal shows that in other ways."""
+    lifetime.info("meshinfer %s starts.", build_version())
+    try:
+        yield
+    except Exception as failure:
+        error = only_error_in(failure) if isinstance(failure, ExceptionGroup) else failure
+        while isinstance(failure, ExceptionGroup):
+            failure = failure.exceptions[0]
+        if isinstance(error, MeshinferError):
+            lifetime.error("meshinfer has failed: %s", error)
+        else:
+            lifetime.error("meshinfer has crashed", exc_info=failure)
+        raise
+    finally:
+        lifetime.info("meshinfer ends.")
 
 
 async def _run_until_left(

@@ -30,6 +30,7 @@ from meshinfer.api.admin.instances import ControlApi
 from meshinfer.api.admin.invitation import InvitationApi
 from meshinfer.api.admin.keys import KeysApi
 from meshinfer.api.admin.layer_check import LayerCheckApi
+from meshinfer.api.admin.logs import LogsApi
 from meshinfer.api.admin.members import MembersApi
 from meshinfer.api.admin.mesh_name import MeshNameApi
 from meshinfer.api.admin.metrics import MeshGauges, Metrics
@@ -138,6 +139,7 @@ def make_app(
         *InvitationApi(backend, settings).routes(),
         *KeysApi(backend).routes(),
         *LayerCheckApi(backend).routes(),
+        *LogsApi(backend).routes(),
         *MembersApi(backend).routes(),
         *WifiApi(backend).routes(),
         *MeshNameApi(backend, settings).routes(),
@@ -285,4 +287,6 @@ async def _handle_http_exception(request: Request, error: Exception) -> Response
 async def _handle_bug(request: Request, error: Exception) -> Response:
     """Respond to an unexpected exception with a generic error. The traceback goes only to the server's log."""
     del error
-    return error_response(request.url.path, MeshinferError("internal error", do="see the log of this node"))
+    return error_response(
+        request.url.path, MeshinferError("internal error", do="`meshinfer logs` on that laptop shows it")
+    )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,11 +21,14 @@ from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.records.registry import ModelRegistry
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.idle_prefill import IdlePrefill
+from meshinfer.serving.sessions.loading import Load
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.dropouts import Dropout
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.layer_check import CheckReply
+from meshinfer.wire.logs import LogPage, LogQuery
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import DeletionReports
 from meshinfer.wire.requests import GenerateRequest
@@ -163,12 +166,24 @@ class Backend(Protocol):
         """All other known nodes. Nodes that died or left stay listed for a few minutes."""
         ...
 
+    def away(self) -> Mapping[NodeId, str]:
+        """The names of the laptops that belong to the mesh, but are not in the topology now."""
+        ...
+
+    def dropouts(self) -> Sequence[Dropout]:
+        """The recent losses of this node's neighbours, oldest first."""
+        ...
+
     def interruptions(self) -> Sequence[Interruption]:
         """The models that are waiting for an absent node, or running from disk until it returns."""
         ...
 
     def warnings(self) -> tuple[Warned, ...]:
         """This agent's warnings since its start, oldest first."""
+        ...
+
+    async def read_log(self, node_id: NodeId, query: LogQuery) -> LogPage:
+        """The shared part of a live node's log."""
         ...
 
     def join_code(self) -> str | None:
@@ -294,6 +309,10 @@ class Backend(Protocol):
 
         Raises NoRoom, with the memory figures, if the model does not fit.
         """
+        ...
+
+    async def load(self, load: Load) -> None:
+        """Carry out `load` until its model is ready. It outlasts whatever a request outlasts."""
         ...
 
     async def remember(self, place: Place) -> None:

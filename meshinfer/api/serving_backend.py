@@ -30,11 +30,14 @@ from meshinfer.serving.placement.losses import losses_now, with_losses
 from meshinfer.serving.service import Serving
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.idle_prefill import IdlePrefill
+from meshinfer.serving.sessions.loading import Load
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.dropouts import Dropout
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.layer_check import CheckReply
+from meshinfer.wire.logs import LogPage, LogQuery
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import GenerateRequest
@@ -154,6 +157,17 @@ class ServingBackend:
                 members[node] = replace(entry, name=away.card.name, awaited_by=waiting, model_ids=stored)
         return tuple(members.values())
 
+    def away(self) -> dict[NodeId, str]:
+        cards = [each.card for each in self._waits.absences().absent.values()]
+        if self.roster:  # it also knows laptops that have been away for days, and none that were replaced or removed
+            names = {each.node_id: each.name for each in cards}
+            cards = [replace(each, name=names.get(each.node_id) or each.called) for each in self.roster.roster.members]
+        live = self.topology().by_id
+        return {each.node_id: each.name for each in cards if each.node_id not in live and not each.main_node_id}
+
+    def dropouts(self) -> Sequence[Dropout]:
+        return self._this_node.mesh.dropouts()
+
     def interruptions(self) -> list[Interruption]:
         reports = self._serving.planner_client.interruptions.all()
         reported = {each.model_id for each in reports}
@@ -161,6 +175,9 @@ class ServingBackend:
 
     def warnings(self) -> tuple[Warned, ...]:
         return self._warnings()
+
+    async def read_log(self, node_id: NodeId, query: LogQuery) -> LogPage:
+        return await self._serving.logs.read(node_id, query)
 
     def join_code(self) -> str | None:
         return self.roster.roster.code if self.roster else self._join_code
@@ -255,6 +272,9 @@ class ServingBackend:
         instance = await self._serving.planner_client.load(place)
         await self._choices.placed(place, instance.placement)
         return instance
+
+    async def load(self, load: Load) -> None:
+        await self._serving.sessions.load(load)
 
     async def remember(self, place: Place) -> None:
         await self._serving.planner_client.loads.remember(place)

@@ -6,7 +6,6 @@ While a neighbour is away, little is known about it. When it is back, it is aske
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -36,8 +35,7 @@ _TOLD_SECONDS = 5.0
 @dataclass(slots=True)
 class _Loss:
     report: Dropout
-    at: float
-    """The time of the loss, as `sleepless_time`. Unlike the wall clock, it does not jump."""
+    """Its times are those of `sleepless_time`."""
 
 
 class Dropouts:
@@ -51,22 +49,28 @@ class Dropouts:
         transport.serve(WHY_LOST, self._on_question)
 
     def all(self) -> list[Dropout]:
-        since = time.time() - _RECENT_SECONDS
-        return [each.report for each in self._losses if (each.report.back_at or since) >= since]
+        """The recent losses, with their times on the event loop's clock."""
+        now = sleepless_time()
+        slept, since = now - trio.current_time(), now - _RECENT_SECONDS
+        return [
+            replace(each, lost_at=each.lost_at - slept, back_at=None if each.back_at is None else each.back_at - slept)
+            for each in (loss.report for loss in self._losses)
+            if each.back_at is None or each.back_at >= since
+        ]
 
     def lost(self, node: NodeId, *, is_overloaded: bool, has_hung_up: bool) -> None:
         """Record a loss with the likeliest cause. `is_overloaded` is from the node's last card."""
         now = sleepless_time()
         cause = "ended" if has_hung_up else "overloaded" if is_overloaded else "unknown"
-        report = Dropout(node, time.time(), cause)
+        report = Dropout(node, now, cause)
         if not is_overloaded and (own := self._standstills.cause_at(now)) in {"asleep", "frozen"}:
             report = replace(report, cause=own, is_own_fault=True)
-        self._open[node] = loss = _Loss(report, now)
+        self._open[node] = loss = _Loss(report)
         self._losses.append(loss)
 
     def back(self, node: NodeId) -> None:
         if loss := self._open.pop(node, None):
-            loss.report = replace(loss.report, back_at=loss.report.lost_at + sleepless_time() - loss.at)
+            loss.report = replace(loss.report, back_at=sleepless_time())
             with suppress(trio.WouldBlock):  # it then keeps its likeliest cause
                 self._ended.send_nowait(loss)
 
@@ -81,15 +85,15 @@ class Dropouts:
                 nursery.start_soon(self._explain, loss)
 
     async def _explain(self, loss: _Loss) -> None:
-        node = loss.report.node_id
+        node, lost_at = loss.report.node_id, loss.report.lost_at
         for _ in range(_ASKS):
             try:
-                question = encode(WhyLost(max(0.0, sleepless_time() - loss.at)))
+                question = encode(WhyLost(round(max(0.0, sleepless_time() - lost_at), 3)))
                 theirs = decode(LossCause, await self._call(node, WHY_LOST, question, _ASK_SECONDS)).cause
             except MeshinferError:
                 await trio.sleep(_ASK_SECONDS)
                 continue
-            own = self._standstills.cause_at(loss.at)
+            own = self._standstills.cause_at(lost_at)
             # A node's own delays are discounted when it judges others, so the neighbour's cause counts first.
             is_own = theirs == "network" and own != "network"
             loss.report = replace(loss.report, cause=own if is_own else theirs, is_own_fault=is_own)

@@ -20,7 +20,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from meshinfer.base.errors import OutOfMemory
+from meshinfer.base.errors import OutOfMemory, UnknownInstance
 from meshinfer.base.ids import InstanceId, NodeId, instance_id_for
 from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.topology.card import SeatReport
@@ -141,6 +141,10 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
         )
         found.append(replace(instance, superseded=superseded) if superseded else instance)
     return tuple(found)
+
+
+def unknown_instance(instance_id: str) -> UnknownInstance:
+    return UnknownInstance(f"no instance {instance_id[:64]!r}", do="`meshinfer ps` lists the loaded models")
 
 
 def keeping_order(instance: Instance) -> tuple[bool, int, bool, InstanceId]:

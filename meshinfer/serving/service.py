@@ -18,6 +18,7 @@ from meshinfer.serving.detached.replication import ReplicatedRequests
 from meshinfer.serving.detached.storage import DiskCopyStorage
 from meshinfer.serving.dormancy import follow_activity
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.logs.service import MeshLogs
 from meshinfer.serving.machine.layer_checks import LayerChecks
 from meshinfer.serving.other_meshes import follow_mesh_ids, set_aside, take_back
 from meshinfer.serving.pausing import RESPONSES_SECONDS, Pausing
@@ -74,6 +75,7 @@ class Serving(NamedTuple):
     detached: ReplicatedRequests
     batches: ReplicatedRequests
     layer_checks: LayerChecks
+    logs: MeshLogs
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Serving:
@@ -108,7 +110,7 @@ class Serving(NamedTuple):
 
         seats.on_deletion = deleted
         returns = ChosenReturns(this_node, planner, client.choices)
-        return cls(this_node, *services, pausing, returns, detached, batches, checks)
+        return cls(this_node, *services, pausing, returns, detached, batches, checks, MeshLogs(this_node))
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of a request, or has a seat of an instance that is still loading."""

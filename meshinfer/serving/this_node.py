@@ -6,7 +6,7 @@ It lets `serving` avoid importing the `mesh` package.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -45,6 +45,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer.transport.base import Transport
 from meshinfer.transport.shared_port import SharedPort
+from meshinfer.wire.dropouts import Dropout
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.records import OriginRecord, RunnerRecord
 
@@ -94,6 +95,7 @@ class Mesh(Protocol):
     def mesh_ids(self) -> tuple[str, ...]: ...
     def warn(self, topic: str, text: str) -> None: ...
     def members(self) -> Iterable[_Member]: ...
+    def dropouts(self) -> Sequence[Dropout]: ...
     async def seek(self, node: NodeId) -> None: ...
     def is_resuming(self) -> bool: ...
     def blame(self, node: NodeId) -> None: ...

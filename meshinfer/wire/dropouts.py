@@ -38,7 +38,7 @@ class LossCause:
 
 @dataclass(frozen=True, slots=True)
 class Dropout:
-    """One loss of a neighbour. The times are Unix times."""
+    """One loss of a neighbour. The times are on the observer's monotonic clock."""
 
     node_id: NodeId
     lost_at: float

@@ -42,15 +42,18 @@ from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.serving.records.registry import ModelRegistry
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.idle_prefill import IdlePrefill
+from meshinfer.serving.sessions.loading import Load
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.codec import PROTOCOL_VERSION
+from meshinfer.wire.dropouts import Dropout
 from meshinfer.wire.images import ImageLayout, ImageRun
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.layer_check import CheckReply
+from meshinfer.wire.logs import LogPage, LogQuery
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
@@ -197,6 +200,15 @@ class FakeBackend:
 
     def runners(self) -> tuple[RunnerEntry, ...]:
         return ()
+
+    def away(self) -> dict[NodeId, str]:
+        return {each.node_id: each.name for each in self.members() if each.node_id not in self._topology.by_id}
+
+    def dropouts(self) -> list[Dropout]:
+        return []
+
+    async def read_log(self, node_id: NodeId, query: LogQuery) -> LogPage:
+        return LogPage((), 0)
 
     def members(self) -> tuple[MemberEntry, ...]:
         return tuple(self.missing)
@@ -352,6 +364,10 @@ class FakeBackend:
         )
         self._instances[instance_id] = Instance(instance_id, 1, placement, "ready", 1.0, reports)
         return self._instances[instance_id]
+
+    async def load(self, load: Load) -> None:
+        if load.place:
+            load.instance = await load.place(load.request)
 
     async def remember(self, place: Place) -> None:
         await trio.lowlevel.checkpoint()

@@ -25,7 +25,8 @@ from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.naming.model_lookup import look_up
-from meshinfer.api.parameters.request_fields import ModelName, Strict, node_named, without_nulls
+from meshinfer.api.parameters.node_names import node_named
+from meshinfer.api.parameters.request_fields import ModelName, Strict, without_nulls
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState, report_json
@@ -125,7 +126,7 @@ class CacheApi(Endpoints):
         """Clear the prefix cache, on disks and in memory. Nodes that are away clear theirs when they return."""
         query = validated(_ClearQuery, dict(request.query_params))
         model_id = ALL_MODELS if query.model is None else await self._model_named(query.model)
-        node = None if query.node is None else node_named(self._backend.topology(), query.node, "node")
+        node = None if query.node is None else node_named(self._backend, query.node, "node")
         return self._response(await self._backend.cache.clear(model_id, node), has_cleared=True, of_mesh=node is None)
 
     @route("PUT", "/cache", answer=CacheAnswer, body=_SwitchBody)
@@ -147,7 +148,9 @@ class CacheApi(Endpoints):
             known += [each.model_id for one in reports.values() if isinstance(one, CacheReport) for each in one.models]
         model_id = (await look_up(self._backend, name, known)).model_id
         if model_id not in known and "/" not in name:
-            raise UnknownModel(f"no node has {model_id} or a cache of it", do="GET /cache lists the cached models")
+            raise UnknownModel(
+                f"no node has {model_id} or a cache of it", do="`meshinfer cache` lists the cached models"
+            )
         return model_id
 
     def _response(self, reports: CacheReports, *, has_cleared: bool = False, of_mesh: bool = True) -> Response:

@@ -166,6 +166,7 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
         "nodes": {card.node_id: _node(card, staying) for card in topology.nodes},
         "links": _links(topology) if len(topology.nodes) <= MOST_LINKED_NODES else {},
         "members": _members(backend.members(), clock_offset),
+        "dropouts": _dropouts(backend, clock_offset),
         "other_releases": {each["node_id"]: each for each in other_releases(backend)},
         "pulls": {pull.model_id: pull_json(pull) for pull in backend.pulls.all()},
         "warnings": {one.text: asdict(one) for one in backend.warnings() if one.topic not in past},
@@ -220,6 +221,21 @@ def _links(topology: Topology) -> dict[str, Any]:
         del about["age_seconds"]  # the age changes constantly and would cause an event at every poll
         found[f"{link.source} {link.target}"] = {"source": link.source, "target": link.target, **about}
     return found
+
+
+def _dropouts(backend: Backend, clock_offset: float) -> dict[str, Any]:
+    """The recent losses of other laptops, with their causes."""
+    called = backend.topology().called
+    return {
+        f"{each.node_id} {each.lost_at:.0f}": {
+            **asdict(each),
+            "lost_at": round(each.lost_at + clock_offset, 1),
+            "back_at": None if each.back_at is None else round(each.back_at + clock_offset, 1),
+            "name": called(each.node_id),
+            "why": each.why(called(backend.node_id)),
+        }
+        for each in backend.dropouts()
+    }
 
 
 def _members(members: Iterable[MemberEntry], clock_offset: float) -> dict[str, Any]:

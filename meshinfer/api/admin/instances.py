@@ -18,6 +18,7 @@ from starlette.responses import JSONResponse, Response
 
 from meshinfer.api.admin.instance_json import instance_for_guest, instance_to_json
 from meshinfer.api.admin.place_options import (
+    AwaitedInstance,
     PlaceOptions,
     PlaceParser,
     PreviewQuery,
@@ -25,6 +26,7 @@ from meshinfer.api.admin.place_options import (
     parse_download_rate,
     parse_options,
     query_to_object,
+    workload_of,
 )
 from meshinfer.api.admin.placements import placement_to_json
 from meshinfer.api.admin.previews import (
@@ -53,12 +55,13 @@ from meshinfer.api.admin.unloading import batches_needing, waiting_requests
 from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.http.body import read_json_object
-from meshinfer.api.http.response import json_made_in_thread
+from meshinfer.api.http.response import ProgressLines, json_made_in_thread
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.naming.model_lookup import model_with_id
 from meshinfer.api.naming.models import entry_to_json, facts_in_time
 from meshinfer.api.security.client_keys import client_key_id
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Refused, UnknownInstance
+from meshinfer.api.spec.endpoints import JSON, LINES
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import alias_of
@@ -69,11 +72,14 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
-from meshinfer.serving.instances import is_extra_among
+from meshinfer.planning.workload import Constraints
+from meshinfer.serving.instances import Instance, is_extra_among, unknown_instance
 from meshinfer.serving.placement.fallback_steps import preview_first
+from meshinfer.serving.sessions.loading import Load
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
+from meshinfer.wire.requests import Waiting
 
 LONG_PROMPT_TOKENS = 4096
 MOST_SHOWN = 256
@@ -104,9 +110,10 @@ class ControlApi(Endpoints):
 
     @route("GET", "/topology", answer=TopologyAnswer)
     async def _topology(self, request: Request) -> Response:
-        """Live nodes and the links between them."""
+        """Live nodes, the links between them, and the laptops that are away."""
         del request
-        return await json_made_in_thread(self._backend.topology().to_json)
+        topology, away = self._backend.topology(), self._backend.away()
+        return await json_made_in_thread(lambda: {**topology.to_json(), **({"away": away} if away else {})})
 
     @route("GET", "/topology/losses", answer=LossesAnswer)
     async def _losses(self, request: Request) -> Response:
@@ -243,13 +250,13 @@ class ControlApi(Endpoints):
         deadline = self._settings.request_deadline_seconds or self._settings.request_stall_seconds or math.inf
         try:
             with trio.fail_after(deadline):
-                place = (await preview_first(places, self._preview_of))[0] if places[1:] else places[0]
+                place = await self._first_that_fits(places)
                 instance = await self._backend.place(place)
         except (NoRoom, Refused) as error:
             refusals = await self._refusals(place)
             return JSONResponse({**openai_body(error), "refusals": refusals}, 409, headers_of(error))
         except trio.TooSlowError:
-            raise DeadlineExceeded(f"not placed after {deadline:.0f} s", do="GET /instance shows its state") from None
+            raise DeadlineExceeded(f"not placed after {deadline:.0f} s", do="see `meshinfer status`") from None
         if body.get("remember"):
             await self._backend.remember(place)
         return JSONResponse(
@@ -259,13 +266,48 @@ class ControlApi(Endpoints):
     @route("GET", "/instance/{instance_id}", answer=InstanceAnswer)
     async def _instance(self, request: Request) -> Response:
         """An instance, with the state of each seat."""
-        named = request.path_params["instance_id"]
+        instance = self._instance_named(request.path_params["instance_id"])
+        return JSONResponse(instance_to_json(instance, self._backend.topology()))
+
+    @route("POST", "/loads", body=PlaceOptions | WithPlacement | AwaitedInstance, media_types=(JSON, LINES))
+    async def _load(self, request: Request) -> Any:
+        """Place a model, or follow an instance, until the model is ready; the response streams the progress."""
+        body = await read_json_object(request, min(_MAX_BODY_BYTES, self._settings.api_body_limit_bytes))
+
+        async def place(asked: Place) -> Instance:
+            instance = await self._backend.place(asked)
+            if body.get("remember"):
+                await self._backend.remember(asked)
+            return instance
+
+        if body.keys() == {"instance_id"}:
+            instance = self._instance_named(str(body["instance_id"]))
+            load = Load(
+                Place(instance.placement.model_id, workload_of(instance.placement), Constraints()), None, instance
+            )
+        else:
+            load = Load(await self._first_that_fits(await self._parser.places_from(body)), place)
+        last: dict[str, Any] = {}
+
+        def line() -> dict[str, Any]:
+            sign, topology = load.sign or Waiting("planning", 0.0), self._backend.topology()
+            instance = load.instance and instance_to_json(load.instance, topology)
+            return {"phase": sign.phase, "waits_for": sign.waits_for, "instance": instance}
+
+        async def job() -> None:
+            await self._backend.load(load)
+            last.update(line(), phase="ready")
+
+        return ProgressLines(job, line, last)
+
+    def _instance_named(self, named: str) -> Instance:
         for instance in self._backend.instances():
             if instance.instance_id == named:
-                return JSONResponse(instance_to_json(instance, self._backend.topology()))
-        raise UnknownInstance(
-            f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
-        )
+                return instance
+        raise unknown_instance(named)
+
+    async def _first_that_fits(self, places: list[Place]) -> Place:
+        return (await preview_first(places, self._preview_of))[0] if places[1:] else places[0]
 
     @route("DELETE", "/instance/{instance_id}", answer=DeletedInstance)
     async def _delete(self, request: Request) -> Response:

@@ -12,8 +12,9 @@ from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` b
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.http.routing import Endpoints, route
-from meshinfer.base.errors import MeshinferError, Refused, UnknownInstance
+from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.serving.instances import unknown_instance
 
 if TYPE_CHECKING:
     from meshinfer.wire.layer_check import CheckedPart, DeviceReport
@@ -73,9 +74,7 @@ class LayerCheckApi(Endpoints):
         named = request.path_params["instance_id"]
         instance = next((each for each in self._backend.instances() if each.instance_id == named), None)
         if instance is None:
-            raise UnknownInstance(
-                f"no live node has a seat of instance {named[:64]!r}", do="GET /instance lists all instances"
-            )
+            raise unknown_instance(named)
         if instance.placement.embedder:
             raise Refused("embedding models and rerankers cannot be checked", do="name a language model")
         if instance.state != "ready":

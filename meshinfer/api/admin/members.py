@@ -259,6 +259,6 @@ class MembersApi(Endpoints):
         if found[0] == self._backend.node_id:
             raise Refused(
                 "a laptop cannot remove itself, because it would know the new key",
-                do=f"run `meshinfer remove {found[0][-8:]}` on another laptop",
+                do=f"run `meshinfer remove {laptops[found[0]].called}` on another laptop",
             )
         return laptops[found[0]]

@@ -39,7 +39,7 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import shown, validated, what_is
 from meshinfer.api.naming.model_lookup import import_if_needed, known_model, model_with_id, name_keeper, names_in
 from meshinfer.api.naming.model_names import MeantModel, ModelNames
-from meshinfer.api.parameters.request_fields import node_named
+from meshinfer.api.parameters.node_names import node_named
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.errors import NotFound, UnknownModel
 from meshinfer.base.ids import ModelId
@@ -178,7 +178,7 @@ class PullingApi(Endpoints):
         name, pulling = request.path_params["model"], [pull.model_id for pull in self._backend.pulls.all()]
         resolved = ModelNames(pulling, self._backend.registry.records).exact(name)
         model_id = resolved.model_id if resolved else parse_model_name(name, pulling)
-        node_id = node_named(self._backend.topology(), query.node, "node") if query.node else self._backend.node_id
+        node_id = node_named(self._backend, query.node, "node") if query.node else self._backend.node_id
         if query.discard and node_id != self._backend.node_id:
             raise BadParameter("discard", "only this node's download can be discarded", do="ask the other node")
         was_running = await self._backend.cancel_pull(model_id, node_id)
@@ -187,7 +187,7 @@ class PullingApi(Endpoints):
         elif not was_running:
             raise NotFound(
                 f"the agent is not pulling {model_id}",
-                do="GET /pulls lists its pulls; to cancel a pull from the command line, press Ctrl-C in its terminal",
+                do="`meshinfer status` shows the downloads; to cancel one that a command has begun, press Ctrl-C in its terminal",
             )
         return JSONResponse({"model_id": model_id, "cancelled": True})
 

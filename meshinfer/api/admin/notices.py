@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.node_names import called
 from meshinfer.base.units import format_list
 from meshinfer.serving.absences import LOST_SECONDS, STAY_SECONDS
 from meshinfer.serving.instances import Instance, instances
@@ -24,6 +25,9 @@ class _Seen:
     """`loading`, `ready` or `broken`."""
     nodes: tuple[NodeId, ...]
     pool_tokens: int
+    has_been_ready: bool
+    error: str
+    """Why it last broke, unless it has been ready since."""
 
 
 class News:
@@ -93,7 +97,7 @@ class News:
     def _models(self, topology: Topology, names: Mapping[NodeId, str]) -> Iterable[str]:
         found = {each.instance_id: each for each in instances(topology)}
         known, working = self._instances, {card.node_id for card in topology.nodes if not card.paused}
-        self._instances = {key: _seen(each, known.get(key)) for key, each in found.items()}
+        self._instances = {key: _seen(each, known.get(key), names) for key, each in found.items()}
         for key, last in known.items():
             now = self._instances.get(key)
             if (now is None or now.state == "broken") and any(node in self._silent_since for node in last.nodes):
@@ -106,25 +110,20 @@ class News:
                 # instance is about to be repaired.
                 continue
             if is_new:
-                yield _sentence(now, names, _reason(found[key], names))
+                yield _sentence(now, names)
             elif last and now.state == "ready" and now.pool_tokens != last.pool_tokens:
                 change = "grew" if now.pool_tokens > last.pool_tokens else "shrank"
                 yield f"The KV cache of {now.model} {change} to {now.pool_tokens} tokens."
         for key, last in known.items():
             if key not in self._instances:
                 if any(each.placement.embedder and each.placement.model_id == last.model for each in found.values()):
-                    yield f"{last.model} no longer runs on {names.get(last.nodes[0], 'one of its nodes')}."
+                    yield f"{last.model} no longer runs on {called(last.nodes[0])}."
                     continue
-                gone = [names.get(node, "its node") for node in last.nodes if node not in topology.by_id]
-                yield (
-                    f"{last.model} stopped, because {format_list(gone)} {'are' if gone[1:] else 'is'} gone. "
-                    "Running or new requests load it again."
-                    if gone
-                    else f"{last.model} is unloaded."
-                )
+                gone = [names.get(node, called(node)) for node in last.nodes if node not in topology.by_id]
+                yield _farewell(last, gone)
 
 
-def _seen(instance: Instance, known: _Seen | None) -> _Seen:
+def _seen(instance: Instance, known: _Seen | None, names: Mapping[NodeId, str]) -> _Seen:
     state = "loading" if instance.state == "placing" else instance.state
     nodes = tuple(dict.fromkeys(instance.placement.node_ids))
     pool_tokens = instance.placement.pool_tokens
@@ -134,26 +133,39 @@ def _seen(instance: Instance, known: _Seen | None) -> _Seen:
         # A seat that is being replaced may be missing for a moment: do not report that for a running model.
         if instance.state == "placing" or is_resizing:
             return known
-    return _Seen(instance.placement.model_id, state, nodes, pool_tokens)
+    has_been_ready = state == "ready" or bool(known and known.has_been_ready)
+    error = "" if state == "ready" else _reason(instance, names) or (known.error if known else "")
+    return _Seen(instance.placement.model_id, state, nodes, pool_tokens, has_been_ready, error)
+
+
+def _farewell(last: _Seen, gone: list[str]) -> str:
+    """The notice for an instance that has vanished. `gone` are those of its nodes that are away."""
+    why = f"{format_list(gone)} {'are' if gone[1:] else 'is'} gone" if gone else last.error
+    if not last.has_been_ready:
+        return f"{last.model} could not be loaded: {why}." if why else f"The load of {last.model} was cancelled."
+    if gone:
+        return f"{last.model} stopped, because {why}. Running or new requests load it again."
+    return f"{last.model} is unloaded, after it had stopped: {why}." if why else f"{last.model} is unloaded."
 
 
 def _reason(instance: Instance, names: Mapping[NodeId, str]) -> str:
-    """Why an instance has failed, with the names of its nodes instead of seat numbers and ids."""
+    """Why an instance has failed, with the names of its nodes instead of seat numbers."""
     text = instance.error.rstrip(".")
     for index, seat in reversed(list(enumerate(instance.placement.seats))):  # replace `seat 12` before `seat 1`
         if seat.node_id in names:
             text = text.replace(f"seat {index}", names[seat.node_id])
-            text = text.replace(f"node …{seat.node_id[-8:]}", names[seat.node_id])
     return text
 
 
-def _sentence(now: _Seen, names: Mapping[NodeId, str], error: str) -> str:
-    where = format_list(names.get(node, f"a node that is gone (…{node[-8:]})") for node in now.nodes)
+def _sentence(now: _Seen, names: Mapping[NodeId, str]) -> str:
+    where = format_list(names.get(node, called(node)) for node in now.nodes)
     if now.state == "ready":
         return f"{now.model} is ready on {where}."
     if now.state == "loading":
         return f"{now.model} is loading on {where}."
-    return f"{now.model} stopped: {error}. It is loaded again for running responses and new requests."
+    if not now.has_been_ready:
+        return f"A load of {now.model} on {where} has failed: {now.error}."
+    return f"{now.model} stopped: {now.error}. It is loaded again for running responses and new requests."
 
 
 def _names(cards: Iterable[NodeCard]) -> dict[NodeId, str]:

@@ -18,7 +18,8 @@ from meshinfer.api.errors import BadParameter
 from meshinfer.api.generation import usual_context
 from meshinfer.api.http.validation import as_parameter, validated, what_is
 from meshinfer.api.naming.model_lookup import model_with_id
-from meshinfer.api.parameters.request_fields import ModelName, node_named, without_nulls
+from meshinfer.api.parameters.node_names import node_named
+from meshinfer.api.parameters.request_fields import ModelName, without_nulls
 from meshinfer.base.errors import MeshinferError, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import parse_bytes, parse_rate
@@ -30,7 +31,6 @@ from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.text.text_process import vocabulary_difference
-from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Reservation, Strategy, parse_engine_choice
 from meshinfer.wire.messages import Place
@@ -109,6 +109,12 @@ class WithPlacement(TypedDict):
     remember: NotRequired[bool]
 
 
+class AwaitedInstance(TypedDict):
+    """A request body that places nothing: it names an instance to wait for."""
+
+    instance_id: str
+
+
 class PlaceParser:
     """Resolves the names in a client's options, and fills in this node's defaults."""
 
@@ -156,7 +162,7 @@ class PlaceParser:
             if "placement" in body and body.get("kv_cache", placement.kv_format) != placement.kv_format:
                 raise BadParameter("kv_cache", "'kv_cache' differs from the placement", do="set it in the placement")
             await self._check_draft(placement.model_id, placement.draft)
-            workload, replaces = _workload_of(placement), body.get("replace", False)
+            workload, replaces = workload_of(placement), body.get("replace", False)
             return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
         options = parse_options(body)
         for name in (options.model_id, options.draft):
@@ -214,10 +220,10 @@ class PlaceParser:
             objective=options.objective or usual.objective,
             draft=draft,
         )
-        topology = self._backend.topology()
-        nodes, exclude = _resolve(topology, options.nodes, "nodes"), _resolve(topology, options.exclude, "exclude")
-        layers = tuple((node, _parse_layers(text)) for node, text in _resolve_pairs(topology, options.layers, "layers"))
-        pairs = _resolve_pairs(topology, options.memory_limits, "memory_limits")
+        backend = self._backend
+        nodes, exclude = _resolve(backend, options.nodes, "nodes"), _resolve(backend, options.exclude, "exclude")
+        layers = tuple((node, _parse_layers(text)) for node, text in _resolve_pairs(backend, options.layers, "layers"))
+        pairs = _resolve_pairs(backend, options.memory_limits, "memory_limits")
         limits = tuple((node, _parse_memory(text)) for node, text in pairs)
         channel = DIRECT if options.channel == "direct" else options.channel or ""
         strategy, activations = options.strategy or "", options.activations or ""
@@ -271,7 +277,7 @@ def _shortened(workload: Workload, most_tokens: int) -> Workload:
     return replace(workload, prompt_tokens=max(1, most_tokens - output), output_tokens=output)
 
 
-def _workload_of(placement: Placement) -> Workload:
+def workload_of(placement: Placement) -> Workload:
     return Workload(placement.context_tokens, placement.concurrency, draft=placement.draft)
 
 
@@ -293,19 +299,19 @@ def parse_options(given: dict[str, Any]) -> PlaceOptions:
     return validated(PlaceOptions, without_nulls(given))
 
 
-def _resolve(topology: Topology, named: Sequence[str], param: str) -> tuple[NodeId, ...]:
+def _resolve(backend: Backend, named: Sequence[str], param: str) -> tuple[NodeId, ...]:
     """Convert ids or names of nodes to ids."""
-    return tuple(dict.fromkeys(node_named(topology, text, param) for text in named))
+    return tuple(dict.fromkeys(node_named(backend, text, param, may_be_away=param == "exclude") for text in named))
 
 
-def _resolve_pairs(topology: Topology, given: Sequence[str], param: str) -> list[tuple[NodeId, str]]:
+def _resolve_pairs(backend: Backend, given: Sequence[str], param: str) -> list[tuple[NodeId, str]]:
     """Parse `node=value` pairs, and convert the nodes to ids."""
     pairs: list[tuple[NodeId, str]] = []
     for text in given:
         named, equals, value = text.rpartition("=")
         if not equals:
             raise BadParameter(param, f"{text[:128]!r} in '{param}'", expected="node=value, such as ada=12")
-        pairs.append((node_named(topology, named, param), value))
+        pairs.append((node_named(backend, named, param), value))
     if len({node_id for node_id, _ in pairs}) < len(pairs):
         raise BadParameter(param, f"'{param}' names a node twice", expected="each node once")
     return pairs

@@ -9,6 +9,8 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from meshinfer.base.node_names import with_names
+
 KEPT_WARNINGS = 20
 _CHARACTERS = 1000
 _FIGURE = re.compile(r"(?<![\w.:-])[\d.,]+ ?(?:%|(?:ms|s|min|[KMGT]i?B|[kMG]bit|tokens|times)\b)")
@@ -36,7 +38,7 @@ class RecentWarnings(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Record one warning. Called from any thread, with this handler's lock held."""
-        text = record.getMessage()[:_CHARACTERS].encode(errors="replace").decode()  # names can have invalid bytes
+        text = with_names(record.getMessage())[:_CHARACTERS].encode(errors="replace").decode()  # invalid bytes in names
         now = time.time()
         key = tuple(_FIGURE.split(text))
         last = self._by_text.pop(key, None)

@@ -176,7 +176,10 @@ class LinkAnswer(TypedDict):
 
 
 class NodeAnswer(TypedDict):
-    """A node's card. `memory_bytes` is what it offers to the mesh."""
+    """A node's card. `memory_bytes` is what it offers to the mesh.
+
+    `load` is other programs' share of its processor. An `overloaded` node gets too little of it to respond in time.
+    """
 
     name: str
     version: str
@@ -185,7 +188,9 @@ class NodeAnswer(TypedDict):
     addresses: list[str]
     memory_bytes: int
     memory_free_bytes: int
+    cpu_cores: NotRequired[int]
     load: float
+    overloaded: NotRequired[bool]
     links: dict[str, LinkAnswer]
     leaving: bool
     paused: NotRequired[bool]
@@ -207,10 +212,14 @@ Nodes = dict[str, NodeAnswer]
 
 
 class TopologyAnswer(TypedDict):
-    """The mesh topology. `nodes` maps the id of each live node to its card and links."""
+    """The mesh topology. `nodes` maps the id of each live node to its card and links.
+
+    `away` has the names of the laptops that belong to the mesh but are not live, by id.
+    """
 
     digest: str
     nodes: Nodes
+    away: NotRequired[dict[str, str]]
 
 
 class StateAnswer(TypedDict):

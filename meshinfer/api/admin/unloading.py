@@ -63,7 +63,7 @@ def waiting_requests(backend: Backend, model_id: str) -> Refused | None:
         what = f"{model_id} has just made room for another model, and interrupted requests may load it again"
     else:
         return None
-    do = "wait for them, or stop their clients; `POST /v1/responses/ID/cancel` ends a background response"
+    do = "wait for them, or cancel them in their clients"
     return Refused(what, do=do, reason="needed_by_request")
 
 

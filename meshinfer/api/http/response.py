@@ -79,7 +79,9 @@ class GenerationResponse:
         except MeshinferError as error:
             await out.fail(error)
         except Exception:  # a bug; the server logs it and sends 500, or an error event if the stream has begun
-            await out.fail(MeshinferError("internal error", do="see the log of this node")) if out.begun else None
+            await out.fail(
+                MeshinferError("internal error", do="`meshinfer logs` on that laptop shows it")
+            ) if out.begun else None
             raise
 
     async def _generate(self, report: trio.MemorySendChannel[GenerationEvent], scope: trio.CancelScope) -> None:

@@ -63,7 +63,7 @@ async def known_model(backend: Backend, name: str, more: Iterable[ModelId] = ())
             await trio.sleep(0.1)
         return resolved
     raise Refused(
-        f"another laptop has a different {name}, and this one cannot be renamed yet", do="see the agent's log"
+        f"another laptop has a different {name}, and this one cannot be renamed yet", do="see `meshinfer logs`"
     )
 
 

@@ -15,10 +15,9 @@ from meshinfer.api.http.large_json import parse_in_steps
 from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.prompting.billing_line import with_ended_line
 from meshinfer.base.errors import BadInput, UnknownModel
-from meshinfer.base.ids import ModelId, NodeId, nodes_named
+from meshinfer.base.ids import ModelId
 from meshinfer.base.long_text import encode_in_steps, join_in_steps
 from meshinfer.models.catalogue import parse_model_name
-from meshinfer.topology.graph import Topology
 
 # Maximum number of stop strings in a request. OpenAI allows 4, and other servers up to 32.
 MAX_STOPS = 32
@@ -157,7 +156,7 @@ def model_id_of(name: str) -> ModelId:
     try:
         return parse_model_name(name)
     except BadInput as error:
-        do = "GET /v1/models lists all models, as does `meshinfer list`"
+        do = "`meshinfer list` shows all models"
         raise UnknownModel(error.what, expected=error.expected, do=do) from None
 
 
@@ -265,22 +264,3 @@ def reasoning_arguments(thinks: bool | None, effort: str | None = None) -> dict[
         {} if effort is None else {"reasoning_effort": "low" if effort in _NO_EFFORT else effort}
     )
     return arguments if thinks is None else {**arguments, "enable_thinking": thinks, "thinking": thinks}
-
-
-def node_named(topology: Topology, text: str, param: str) -> NodeId:
-    """The live node with this id, name or end of an id.
-
-    Raises:
-        BadParameter: there is none, or several have this name.
-    """
-    matches = nodes_named(text, {card.node_id: card.name for card in topology.nodes})
-    if len(matches) != 1:
-        names = sorted({topology.called(node) for node in matches[:8]})
-        what = f"no live node is called {text[:128]!r}" if not matches else f"{len(matches)} nodes are called {text!r}"
-        raise BadParameter(
-            param,
-            what,
-            expected=" or ".join(names) if len(names) > 1 else "a node id, or a name that only one node has",
-            do="`meshinfer status` and GET /topology list them",
-        )
-    return matches[0]

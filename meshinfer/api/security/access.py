@@ -104,7 +104,9 @@ ACCESS: Mapping[str, ApiRole] = {
     "GET /keys": ApiRole.OWNER,
     "POST /keys": ApiRole.OWNER,
     "DELETE /keys/{name}": ApiRole.OWNER,
+    "POST /loads": ApiRole.OWNER,
     "DELETE /loads/{model_id:path}": ApiRole.OWNER,
+    "GET /logs": ApiRole.OWNER,
     "GET /members": ApiRole.OWNER,
     "DELETE /members/{node:path}": ApiRole.OWNER,
     "GET /members/{node:path}": ApiRole.OWNER,
@@ -146,7 +148,7 @@ def restricted(app: ASGIApp, required: ApiRole) -> ASGIApp:
     async def checked(scope: Scope, receive: Receive, send: Send) -> None:
         role = scope["state"]["role"]
         if role < required:
-            action = f"use {scope['method']} {scope['path'][:128]}"
+            action = "see this part of the mesh" if scope["method"] in {"GET", "HEAD"} else "do this"
             raise needs_owner(action, scope["state"]["client_key_id"]) if role is ApiRole.GUEST else missing_key()
         token = IS_OWNER_CALLING.set(role is ApiRole.OWNER and not scope["state"].get("is_of_other_laptop"))
         try:

@@ -257,7 +257,7 @@ class Pulls:
             error = failure
         except Exception:  # a bug must only end this pull
             log.exception("pulling %s failed", pull.model_id)
-            error = MeshinferError("internal error", do="see the log of this node")
+            error = MeshinferError("internal error", do="`meshinfer logs` on that laptop shows it")
         finally:
             pull.error = error
             pull.ended.set()

@@ -501,7 +501,7 @@ class Shares:
             taking.error = error
         except Exception:  # a bug must fail only this fetch
             log.exception("taking a share of %s failed", request.info.card.model_id)
-            taking.error = MeshinferError("internal error", do="see that node's log")
+            taking.error = MeshinferError("internal error", do="`meshinfer logs` on that laptop shows it")
         taking.ended.set()
         await trio.sleep(KEEP_SECONDS)
         del self._taking[peer, request.number]

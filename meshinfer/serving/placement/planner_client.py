@@ -35,7 +35,6 @@ from meshinfer.base.errors import (
     NoRoom,
     PeerLost,
     Refused,
-    UnknownInstance,
     UnknownModel,
 )
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
@@ -44,7 +43,7 @@ from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import NodeAway
 from meshinfer.serving.election import elect
-from meshinfer.serving.instances import STRANGER_SECONDS, Instance
+from meshinfer.serving.instances import STRANGER_SECONDS, Instance, unknown_instance
 from meshinfer.serving.placement.chosen_placements import ChosenPlacements
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.eviction import Eviction, MemoryInUse
@@ -148,7 +147,7 @@ class PlannerClient:
         if begun is not None:
             tokens = max(tokens, begun.least_tokens)
             if begun.instance is not None:
-                self._check_not_deleted(begun.instance)
+                self.check_not_deleted(begun.instance)
         self.load_records.note_use(model_id)
 
         best = partial(self.choice.best, model_id, tokens, begun, warm, images=workload.images, avoid=avoid)
@@ -157,7 +156,6 @@ class PlannerClient:
             found = best()
             return found if found is not None and self._this_node.is_usable(found, avoid) else None
 
-        watch = self._this_node.mesh.changes()
         instance = usable()
         if instance is None:
             waiting(Waiting("planning", 0.0))
@@ -176,16 +174,31 @@ class PlannerClient:
                     except Refused as error:  # the instance was deleted while being placed, but is still needed
                         raise NotReady(error) from error
                     instance = await self.see(placed)
+        return await self.until_ready(instance, best, waiting, avoid)
+
+    async def until_ready(
+        self,
+        instance: Instance,
+        latest: Callable[[], Instance | None],
+        waiting: Callable[[Waiting], None],
+        avoid: frozenset[NodeId] = frozenset(),
+    ) -> Instance:
+        """Wait while `instance` loads. `latest` returns its present state, or an instance that serves as well.
+
+        Raises:
+            NotReady: it broke, or was evicted or replaced. Refused: a user has unloaded it.
+        """
+        watch = self._this_node.mesh.changes()
         while instance.state in {"placing", "loading"}:
             phase = "placing" if instance.state == "placing" else "loading"
             waiting(Waiting(phase, instance.progress, seconds_left=instance.seconds_left))
             # Poll, because no event fires when a node that was never seen times out as lost.
             with trio.move_on_after(STRANGER_SECONDS):
                 await watch.changed()
-            self._check_not_deleted(instance)
-            current = usable()
-            if current is None:
-                instance = best() or instance
+            self.check_not_deleted(instance)
+            current = latest()
+            if current is None or not self._this_node.is_usable(current, avoid):
+                instance = current or instance
                 raise NotReady(_failure_of(instance, self._this_node.called), instance.epoch)
             instance = current
         if instance.state == "broken":
@@ -309,7 +322,7 @@ class PlannerClient:
         most = constraints.max_concurrency or self._usual_constraints(request.workload).max_concurrency
         return replace(request, constraints=replace(constraints, max_concurrency=most)).as_load
 
-    def _check_not_deleted(self, instance: Instance | Placed) -> None:
+    def check_not_deleted(self, instance: Instance | Placed) -> None:
         """Raise Refused if a user has unloaded `instance`, so that a pending request does not reload the model.
 
         Nothing is raised if the model has another ready instance.
@@ -346,9 +359,9 @@ class PlannerClient:
             Refused: it was deleted. NotReady: it takes too long.
         """
         instance = await self.wait_until_in_view(placed)
-        self._check_not_deleted(placed)
+        self.check_not_deleted(placed)
         if instance is None:
-            what = f"instance {placed.instance_id} was placed, but its nodes do not announce it"
+            what = f"{placed.placement.model_id} was placed, but its laptops do not confirm that"
             raise NotReady(PeerLost(what, do="check `meshinfer status`, then try again"))
         return instance
 
@@ -373,10 +386,7 @@ class PlannerClient:
             UnknownInstance: no live node announces it.
         """
         if (found := self._this_node.instance(instance_id)) is None:
-            raise UnknownInstance(
-                f"no instance {instance_id[:64]!r}",
-                expected=f"one of {[i.instance_id for i in self._this_node.instances()] or 'none: nothing is placed'}",
-            )
+            raise unknown_instance(instance_id)
         return await self._local_planner.delete(found, is_automatic=is_automatic)
 
     async def note_unload(self, model_id: ModelId, *, was_loaded: bool = False) -> bool:

@@ -12,6 +12,7 @@ failure.
     a busy model has the memory           waits for it                waits for it
     the queue of the instance is full     fails                       waits for a slot
     the instance did not become ready     has it placed again; the third time, the underlying error decides
+    a back-off follows its first crash    waits for the back-off
     an engine refused the model           has it placed again; the second time, the underlying error decides
     a node, runner or channel was lost    continues in the next epoch, or on another instance
     another instance has a free slot      moves there
@@ -35,6 +36,7 @@ from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
 from meshinfer.serving.absences import LONGEST_STALL_SECONDS, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.eviction import MemoryInUse
+from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
 from meshinfer.serving.placement.waiting import BRIEF_SECONDS
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.records import PromptScores, Token
@@ -224,6 +226,10 @@ class Retries:
             case MemoryInUse():
                 self._unready, self._no_room_since = 0, math.inf
                 return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
+            # The back-off also counts crashes from before this request. One crash alone must not end it.
+            case NoRoom(reason="load_failed") if self._unready == 1:
+                if now < self._broken[1] + LONGEST_REST_SECONDS + GOSSIP_SECONDS:
+                    return Pause("repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
             case NoRoom() | UnknownModel() if is_under_way or error.reason == "busy":
                 self._no_room_since = min(self._no_room_since, now)
                 if now < self._no_room_since + (RETURNED_SECONDS if self._waited_seconds else NO_ROOM_SECONDS):

@@ -32,12 +32,13 @@ from meshinfer.serving.sessions.answering import Answering
 from meshinfer.serving.sessions.events import EventStream
 from meshinfer.serving.sessions.idle_prefill import IdlePrefills
 from meshinfer.serving.sessions.image_layouts import ImageSize, LayoutCache, LayoutQuery, version_of
+from meshinfer.serving.sessions.loading import Load, LoadAttempts
 from meshinfer.serving.sessions.runner_channels import RunnerChannels
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.images import ImageLayout
 from meshinfer.wire.records import Sampling, priority_class
-from meshinfer.wire.requests import GenerateRequest, GenerationFailed
+from meshinfer.wire.requests import GenerateRequest, GenerationFailed, Waiting
 
 log = logging.getLogger(__name__)
 
@@ -185,6 +186,16 @@ class Sessions:
                 async for _ in events:
                     pass
         return [found[size] for size in sizes]
+
+    async def load(self, load: Load) -> None:
+        """Carry out `load` until its model is ready. Raises the errors of `generate`."""
+        place, session_id = load.request, SessionId(uuid.uuid4().hex)
+        request = GenerateRequest(
+            session_id, place.model_id, (), 1, (), Sampling(seed=0), place.workload, 0.0, cache_salt=""
+        )
+        async with self._serve(request, partial(LoadAttempts, load=load)) as events:
+            async for event in events:
+                load.sign = event if isinstance(event, Waiting) else None
 
     def generate(self, request: GenerateRequest) -> AbstractAsyncContextManager[EventStream]:
         """Run `request`; leaving the context cancels it on every stage.

@@ -122,8 +122,8 @@ class GrammarFollower:
                 lambda: _GrammarState(self._compiled(order.grammar).deep_copy(), self._vocabulary, order)
             )
             state = answer.state()
-        except Exception as error:  # report every error, or the request's origin would wait forever
-            log.exception("a grammar cannot be used")
+        except Exception as error:  # noqa: BLE001 - report every error, or the request's origin would wait forever
+            log.error("a grammar cannot be used: %s", type(error).__name__)  # noqa: TRY400 - its text quotes the request
             self._send(Unfit(order.number, f"{type(error).__name__}: {error}"[:2048]))
             return
         with self._lock:

@@ -72,11 +72,10 @@ def test_problem_is_told_with_what_follows(tell):
     assert failed == "tiny stopped: out of memory. It is loaded again for running responses and new requests."
 
 
-@pytest.mark.parametrize("error", ["lost contact with seat 1", "lost contact with node …ben."])
-def test_problem_names_the_node(tell, error: str):
+def test_problem_names_the_node(tell):
     tell(card("anna", "ready"), card("ben", "ready"))
 
-    (failed,) = tell(card("anna", "failed", error=error), card("ben", "ready"))
+    (failed,) = tell(card("anna", "failed", error="lost contact with seat 1."), card("ben", "ready"))
     assert failed == "tiny stopped: lost contact with ben. It is loaded again for running responses and new requests."
 
 
@@ -125,3 +124,11 @@ def test_a_loss_is_reported_once_it_is_certain_and_not_again_after_a_wake():
         news.update(topology, (), now)
         told += [(now, text) for text in news.of_interruptions([report] if topology is alone else [], now)]
     assert told == [(8, report.text)]
+
+
+@pytest.mark.parametrize("state", ["failed", "cut"])
+def test_a_failed_load_ends_with_its_reason(tell, state: str):
+    tell(card("anna", "loading"), card("ben", "loading"))
+    tell(card("anna", "loading"), card("ben", state, error="the channel to seat 0 broke"))
+
+    assert tell(card("anna"), card("ben")) == ["tiny could not be loaded: the channel to anna broke."]

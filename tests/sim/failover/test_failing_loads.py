@@ -5,17 +5,24 @@ from __future__ import annotations
 import os
 import random
 from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
+from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.errors import CorruptModel, MeshinferError
 from meshinfer.base.ids import NodeId, instance_id_for
 from meshinfer.base.units import MIB
 from meshinfer.models.engine_crashes import START_TRIES
 from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.serving.instances import Instance
+from meshinfer.serving.logs.wording import is_for_people
 from meshinfer.serving.placement.repairs import MOST_FAILED_REPAIRS
+from meshinfer.serving.sessions.attempts import PLACING_TRIES
+from meshinfer.serving.sessions.loading import Load
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster
@@ -103,11 +110,12 @@ def test_a_crashing_load_ends_with_its_request(nodes: int, failure: RunnerFailed
         with pytest.raises(MeshinferError, match=r"GGML_ASSERT|SIGKILL"):
             await ask(cluster)
         await trio.sleep(QUIET_SECONDS)
-        assert loads.total() == 2
+        tries = loads.total()
+        assert 2 <= tries <= PLACING_TRIES
         assert not cluster.nodes[0].instances()
         with pytest.raises(MeshinferError, match=r"GGML_ASSERT|SIGKILL"):
             await ask(cluster)
-        assert (loads.total() == 2) == (failure == ASSERTION), "a kill may have had another cause"
+        assert (loads.total() == tries) == (failure == ASSERTION), "a kill may have had another cause"
 
     simulate(mesh(is_split=nodes > 1), scenario, nodes)
 
@@ -189,3 +197,97 @@ def test_a_request_outlasts_crashes_at_the_start_of_cuda() -> None:
         assert not failures
 
     simulate(mesh(load_seconds=1.0), scenario, 1)
+
+
+async def load(cluster: Cluster, place: Place | None = None) -> Instance:
+    """What `meshinfer load` asks for."""
+    await trio.sleep(0.1)
+    backend = ServingBackend(cluster.nodes[0].serving, trio.Path)
+    asked = Load(place or Place(cluster.model.model_id, WORKLOAD, Constraints()), backend.place)
+    await backend.load(asked)
+    assert asked.instance is not None
+    return asked.instance
+
+
+@pytest.mark.parametrize("is_chosen", [False, True], ids=["planned", "chosen"])
+@pytest.mark.parametrize("hiccup", ["runner", "lid", "restart", "network"])
+def test_a_load_outlasts_what_a_request_outlasts(hiccup: str, is_chosen: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first, second = cluster.nodes
+        place = Place(cluster.model.model_id, WORKLOAD, Constraints())
+        if is_chosen:
+            preview = await first.serving.planner_client.eviction.preview(place)
+            place = replace(place, placement=preview.plans[0].placement, is_fixed=True)
+        kills = iter([KILLED] * (hiccup == "runner"))
+        cluster.fabric.load_failure = lambda node: next(kills, None) if node == second.node_id else None
+
+        async def disturb() -> None:
+            await trio.sleep(3)
+            if hiccup == "lid":
+                cluster.stop(second)
+                await trio.sleep(40)
+                cluster.resume(second)
+            elif hiccup == "restart":
+                cluster.kill(second)
+                await trio.sleep(40)
+                await cluster.restart(second)
+            elif hiccup == "network":
+                cluster.network.cut([first.node_id], [second.node_id])
+                await trio.sleep(40)
+                cluster.network.heal()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(disturb)
+            instance = await load(cluster, place)
+        assert (instance.state, instance.epoch > 1, instance.placement.is_fixed) == ("ready", True, is_chosen)
+        assert len(first.instances()) == 1
+
+    simulate(mesh(is_split=True), scenario, 2)
+
+
+@pytest.mark.parametrize("failure", [REFUSED, KILLED], ids=["refused", "killed"])
+def test_a_load_that_keeps_failing_ends_and_is_logged_with_its_reason(
+    failure: RunnerFailed | str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        fail_loads(cluster, failure, cluster.nodes[1].node_id)
+        with pytest.raises(MeshinferError, match=r"missing tensor|SIGKILL") as failed:
+            await load(cluster)
+        assert failed.value.what in "".join(each.getMessage() for each in caplog.records if is_for_people(each))
+
+    with caplog.at_level("INFO"):
+        simulate(mesh(is_split=True), scenario, 2)
+
+
+def test_an_unload_ends_a_load() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        async def unload() -> None:
+            await trio.sleep(3)
+            await cluster.nodes[1].serving.planner_client.delete(instance_id_for(cluster.model.model_id))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(unload)
+            with pytest.raises(MeshinferError, match="was unloaded"):
+                await load(cluster)
+        await trio.sleep(30)
+        assert not cluster.nodes[0].instances()
+
+    simulate(mesh(is_split=True), scenario, 2)
+
+
+@pytest.mark.parametrize("wait", [load, ask])
+def test_one_crash_ends_no_load_although_earlier_loads_had_one_too(
+    wait: Callable[[Cluster], Awaitable[object]],
+) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        first, second = cluster.nodes
+        for _ in range(5):
+            kills = iter([KILLED])
+            cluster.fabric.load_failure = lambda node, kills=kills: (
+                next(kills, None) if node == second.node_id else None
+            )
+            await wait(cluster)
+            await first.serving.planner_client.delete(first.instances()[0].instance_id)
+            await trio.sleep(3)
+
+    simulate(mesh(is_split=True), scenario, 2)

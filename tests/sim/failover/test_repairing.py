@@ -13,10 +13,10 @@ import trio
 from meshinfer.base.errors import NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.cli.agents.up_output import is_for_people
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.election import elect
 from meshinfer.serving.instances import Instance
+from meshinfer.serving.logs.wording import is_for_people
 from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
 from meshinfer.serving.seats.held_seat import WARM_SECONDS
 from meshinfer.serving.seats.runners import PROCESS_SECONDS

@@ -39,13 +39,14 @@ def _busy_model(history: RunHistory, rng: random.Random) -> str:
     return rng.choice(sorted(loaded_models(history) & {each.model_id for each in MODELS}) or [MODELS[0].model_id])
 
 
-@action("owner", "POST /instance")
+@action("owner", "POST /instance", "POST /loads")
 async def _load(history: RunHistory, rng: random.Random) -> None:
     """Load a model: as planned, remembered for restarts, or on chosen laptops."""
     model, names = rng.choice(MODELS).model_id, [each.name for each in history.household.members]
     options = rng.choice(({}, {"remember": True}, {"nodes": rng.sample(names, min(2, len(names))), "replace": True}))
     with history.disturbing("load"), history.demanding(model, 0, "") as demand:
-        await _command(history, history.entry(rng), "POST", "/instance", {"model_id": model, **options})
+        laptop = history.entry(rng)
+        await _command(history, laptop, "POST", rng.choice(("/instance", "/loads")), {"model_id": model, **options})
     if options:
         demand.span.end = math.inf  # it may load the model again at any time
 
