@@ -29,6 +29,7 @@ from meshinfer.base.errors import (
     facts_in,
 )
 from meshinfer.base.https import TRUST_REMEDY, rejected_certificate, trust_store
+from meshinfer.base.node_names import note_name
 from meshinfer.base.pasted import key_bytes
 from meshinfer.system.network.sockets import REFUSALS_ARE_SLOW, is_loopback_down, with_known_localhost
 from meshinfer.system.signals import WAITS_IGNORE_INTERRUPTS
@@ -171,7 +172,11 @@ def get(url: str, api_key: str, path: str, params: dict[str, Any] | None = None)
         NoAgent: there is no agent at `url`.
         MeshinferError: the agent's error response.
     """
-    return _request(url, api_key, "GET", path, params=params)
+    answer = _request(url, api_key, "GET", path, params=params)
+    if path == "/topology":  # other replies have only the id of a laptop that is away
+        for node_id, name in answer.get("away", {}).items():
+            note_name(node_id, name)
+    return answer
 
 
 def post(url: str, api_key: str, path: str, body: Any) -> Any:
@@ -346,7 +351,7 @@ def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferErr
         return ProtocolError(
             f"{url} broke the connection or does not speak HTTP: {error}",
             expected="the address that `meshinfer up` prints as API; the one for --peer has another port",
-            do="see the agent's log; try again",
+            do="see `meshinfer logs`, and try again",
         )
     if isinstance(error, httpx.InvalidURL | httpx.UnsupportedProtocol):
         return MeshinferError(
@@ -354,9 +359,11 @@ def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferErr
         )
     if isinstance(error, httpx.TimeoutException):
         return DeadlineExceeded(
-            f"the agent at {url} did not answer in time", do="see `meshinfer status` and the agent's log"
+            f"the agent at {url} did not answer in time", do="see `meshinfer doctor` and `meshinfer logs`"
         )
-    return MeshinferError(f"the connection to the agent at {url} broke: {error}", do="see the agent's log; try again")
+    return MeshinferError(
+        f"the connection to the agent at {url} broke: {error}", do="see `meshinfer logs`, and try again"
+    )
 
 
 def _no_agent(error: httpx.ConnectError | httpx.ConnectTimeout, url: str) -> NoAgent:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, PeerLost, Refused
-from meshinfer.base.ids import NodeId, nodes_named
-from meshinfer.cli.agent_client import get, given, instances_of, post
+from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, Refused
+from meshinfer.base.ids import NodeId, the_node_named
+from meshinfer.base.node_names import known_names
+from meshinfer.cli.agent_client import get, given, instances_of, stream_lines
 from meshinfer.cli.output.mesh_texts import name_of
-from meshinfer.cli.output.progress import loading_text, waiting_text
+from meshinfer.cli.output.progress import loading_text
 from meshinfer.cli.output.terminal import printable, warn
 
 if TYPE_CHECKING:
@@ -36,7 +36,6 @@ class Loader:
     def __init__(self, url: str, api_key: str, model: str, *, remembers: bool = False) -> None:
         """Create the loader. With `remembers`, the agent reloads the model with the same options after a restart."""
         self._agent, self._model, self._remembers = (url, api_key), model, remembers
-        self._warned: set[str] = set()
 
     def best_encoding(self, body: PlaceFields) -> str:
         """The encoding of activations that the planner would choose now."""
@@ -51,35 +50,31 @@ class Loader:
     ) -> InstanceAnswer:
         """Return a loaded instance that satisfies `suits`, replacing an unsuitable instance if that is idle.
 
-        If a node is lost during the load, placement is retried for as long as the agent waits for that node to return.
-        It is also retried after a GPU has failed its check with the model.
-
         Raises:
             Refused: an unsuitable instance is serving requests.
             MeshinferError: the mesh cannot load the model, or cannot place it (running instances then remain).
         """
-        instance_id, notice = self._place(body, suits, tell), ""
-        while True:
-            try:
-                instance = wait_ready(*self._agent, instance_id or self._place(body, suits, lambda _: None), tell)
-            except MeshinferError:
-                has_waited = bool(notice)  # retry once after the wait ends, because the node may have returned
-                notice = waiting_text(self._model, get(*self._agent, "/instance").get("waiting_for", ()))
-                if not (self._warn_of_gpus() or notice or has_waited):
-                    raise
+        body = {**body, "remember": True} if self._remembers else body
+        running = instances_of(*self._agent, self._model)
+        try:
+            if (suited := next((each for each in running if suits(each["placement"])), None)) is None:
+                body = {**body, "replace": True} if self._until_idle(running) else body
+            elif self._remembers:
+                # Pinning nodes or layers needs a new epoch, hence `replace`. Running responses continue in that epoch.
+                pins = {"replace": True} if body.get("nodes") or body.get("layers") else {}
+                body = {**_met_by(body, suited["placement"]), **pins}
             else:
-                self._warn_of_gpus()
-                return instance
-            tell(f"{notice or f'placing {self._model}'} …")
-            instance_id = ""
-            time.sleep(_GOSSIP_SECONDS)
+                return wait_ready(*self._agent, suited, tell)
+            return load_model(*self._agent, self._model, body, tell)
+        finally:
+            self._warn_of_gpus()
 
-    def _warn_of_gpus(self) -> bool:
-        """Warn once about each GPU that computes the model wrongly. Returns whether there was a new warning."""
+    def _warn_of_gpus(self) -> None:
+        """Warn about each GPU that computes the model wrongly."""
         try:
             instances, nodes = get(*self._agent, "/instance")["instances"], get(*self._agent, "/topology")["nodes"]
         except MeshinferError:  # a warning must not fail a load that has succeeded
-            return False
+            return
         digests = {each["placement"].get("model_digest") for each in instances if each["model_id"] == self._model}
         warnings = {
             f"{name_of(node_id, nodes)}: {MeshinferError(fault['what'], do=fault['do'])}"
@@ -87,26 +82,11 @@ class Loader:
             for fault in node.get("model_faults", ())
             if fault["model_digest"] in digests and fault["what"]
         }
-        for warning in (new := sorted(warnings - self._warned)):
+        for warning in sorted(warnings):
             warn(warning)
-        self._warned |= warnings
-        return bool(new)
 
-    def _place(
-        self, body: PlaceFields, suits: Callable[[PlacementAnswer], bool], on_progress: Callable[[str], None]
-    ) -> str:
-        """The id of a suitable instance, which may still be loading."""
-        running = instances_of(*self._agent, self._model)
-        if self._remembers:
-            body = {**body, "remember": True}
-        for instance in running:
-            if suits(instance["placement"]):
-                if self._remembers:
-                    # Pinning nodes or layers needs a new epoch, hence `replace`. Running responses continue in that
-                    # epoch.
-                    pins = {"replace": True} if body.get("nodes") or body.get("layers") else {}
-                    post(*self._agent, "/instance", {**_met_by(body, instance["placement"]), **pins})
-                return instance["instance_id"]
+    def _until_idle(self, running: list[InstanceAnswer]) -> list[InstanceAnswer]:
+        """Return the model's instances once they are idle. Raises Refused if they stay busy."""
         deadline = time.monotonic() + _GOSSIP_SECONDS
         while any(map(is_answering, running)):
             if time.monotonic() >= deadline:
@@ -116,8 +96,7 @@ class Loader:
                 )
             time.sleep(_POLL_SECONDS)
             running = instances_of(*self._agent, self._model)
-        on_progress(f"placing {self._model} …")
-        return post(*self._agent, "/instance", {**body, "replace": True} if running else body)["instance_id"]
+        return running
 
     def nodes_of(self, instance: InstanceAnswer) -> str:
         """The names of the instance's nodes, joined for display."""
@@ -126,33 +105,40 @@ class Loader:
         return f"{', '.join(others)} and {last}" if others else last
 
 
-def wait_ready(
-    url: str, api_key: str, instance_id: str, tell: Callable[[str], None], seconds: float = math.inf
-) -> InstanceAnswer:
-    """The instance, once it is loaded. Raises MeshinferError if that fails, or takes more than `seconds`."""
-    deadline = time.monotonic() + seconds
-    while (instance := get(url, api_key, f"/instance/{instance_id}"))["state"] != "ready":
-        model = instance["model_id"]
-        if instance["state"] == "broken":
-            why = printable(instance["error"]) or "a node was lost"
-            raise PeerLost(f"{model} could not be loaded: {why}", do="see `meshinfer status`; try again")
-        if time.monotonic() > deadline:
-            raise DeadlineExceeded(f"{model} was not loaded after {seconds:.0f} s", do="see `meshinfer status`")
-        tell(loading_text(instance, url, api_key))
-        time.sleep(_POLL_SECONDS)
-    return instance
+def load_model(url: str, api_key: str, model: str, body: PlaceFields, tell: Callable[[str], None]) -> InstanceAnswer:
+    """Have the agent load a model, and return its instance once that is ready.
+
+    The agent retries as it does for a request: after a crashed runner, a lost laptop or a faulty GPU.
+
+    Raises:
+        MeshinferError: a request would have failed too.
+    """
+    for line in stream_lines(url, api_key, "/loads", body):
+        if line["phase"] == "ready":
+            return line["instance"]
+        if line["waits_for"]:
+            tell(f"waiting for {printable(line['waits_for'])} …")
+        elif line["phase"] == "queued":
+            tell("waiting for the memory of a model that is serving requests …")
+        elif line["phase"] == "planning" or not line["instance"]:
+            tell(f"placing {model} …")
+        else:
+            tell(loading_text(line["instance"], url, api_key))
+    raise PeerLost(f"the agent ended before {model} was loaded", do="start it with `meshinfer up`, and try again")
 
 
-def find_node(text: str, nodes: Nodes) -> str:
-    """The id of the node with this name, id, or end of an id."""
-    found = nodes_named(text, {NodeId(node_id): node["name"] for node_id, node in nodes.items()}, least_of_id=1)
-    if len(found) == 1:
-        return found[0]
-    known = ", ".join(f"{node['name']} ({node_id[-8:]})" for node_id, node in nodes.items())
-    raise BadInput(
-        f"{text!r} matches {len(found)} nodes" if found else f"no node is called {text!r}",
-        expected=f"one of {known}",
-    )
+def wait_ready(url: str, api_key: str, instance: InstanceAnswer, tell: Callable[[str], None]) -> InstanceAnswer:
+    """Return `instance`, or whatever replaces it, once it is ready. Raises as `load_model` does."""
+    if instance["state"] == "ready":
+        return instance
+    return load_model(url, api_key, instance["model_id"], {"instance_id": instance["instance_id"]}, tell)
+
+
+def find_node(text: str, nodes: Nodes, *, may_be_away: bool = False) -> str:
+    """The id of the node with this name, id, or end of an id. `nodes` are the live ones."""
+    live = {NodeId(node_id): node["name"] for node_id, node in nodes.items()}
+    away = {NodeId(node_id): name for node_id, name in known_names().items()}
+    return the_node_named(text, live, away, may_be_away=may_be_away, least_of_id=1)
 
 
 def with_node_id(text: str, nodes: Nodes) -> str:

@@ -16,7 +16,7 @@ from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_bytes, parse_bytes
 from meshinfer.cli.agents.agent_lookup import mesh_model, update_selected
 from meshinfer.cli.agents.instances import engine_fields
-from meshinfer.cli.bench.points import MAX_TOKENS, Point, parse_counts, sweep
+from meshinfer.cli.bench.points import DEFAULT_POINTS, DEFAULT_REPEATS, MAX_TOKENS, Point, parse_counts, sweep
 from meshinfer.cli.options import (
     ApiKeyOption,
     ApiOption,
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
 
-DEFAULT_POINTS = (Point(512, 128),)
 MESH_POINTS = (Point(2048, 32), Point(512, 32, 4))
 """Default workloads of `--mesh`: one long document, and four concurrent requests as from sub-agents."""
 MAX_CONCURRENCY = 64
@@ -73,7 +72,7 @@ def bench(
     ] = None,
     repeats: Annotated[
         int, typer.Option("--repeats", "-r", **bounds(1, 1000), help="Runs of each combination, after a warm-up.")
-    ] = 3,
+    ] = DEFAULT_REPEATS,
     placement: Annotated[
         str | None,
         typer.Option(

@@ -26,6 +26,7 @@ from meshinfer.cli.bench.placing import Need, Workbench
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import FORMAT, Measured, NodeMemory, Report
 from meshinfer.cli.bench.requests import ask_at_once
+from meshinfer.cli.output.mesh_texts import name_of
 from meshinfer.cli.output.terminal import err, printable
 
 if TYPE_CHECKING:
@@ -91,9 +92,7 @@ class Measurement:
         alone, mesh = _Side("A", placement), _Side("B", placement, uses_mesh=True)
         reports = self._alternate([alone, mesh])
         nodes = get(self.bench.agent.url, self.bench.agent.api_key, "/topology")["nodes"]
-        names = ", ".join(
-            sorted(nodes[each]["name"] if each in nodes else each for each in mesh.node_ids - alone.node_ids)
-        )
+        names = ", ".join(sorted(name_of(each, nodes) for each in mesh.node_ids - alone.node_ids))
         nobody = "No other node helped. They would gain too little, are busy or on battery, or still fetch the model."
         err.print(printable(f"Helped in B: {names}") if names else nobody, markup=False, soft_wrap=True)
         return reports
@@ -140,8 +139,8 @@ class Measurement:
         now = get(agent.url, agent.api_key, f"/instance/{instance['instance_id']}")
         if _identity(now) != _identity(instance):
             raise PeerLost(
-                "the model was placed again during the measurement: a node or a runner was lost",
-                do="see `meshinfer status`, then measure again",
+                "the model was placed again during the measurement",
+                do="`meshinfer logs` says why; measure again",
             )
         return answers
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, cast
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agent_client import delete, get, instances_of, post
-from meshinfer.cli.agents.instances import has_engine, is_same_placement, wait_ready
+from meshinfer.cli.agents.instances import has_engine, is_same_placement, load_model, wait_ready
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Report, from_json, read_json
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from meshinfer.api.admin.plan_schemas import PlacementAnswer
     from meshinfer.api.admin.schemas import InstanceAnswer
 
-LOAD_SECONDS = 1800.0
-"""Time limit for fetching a model from other nodes and loading it."""
 REPORT_SECONDS = 7.0
 """Time to wait for a model to appear idle. Other nodes' counts of running requests can be this stale."""
 _POLL_SECONDS = 0.2
@@ -93,7 +91,7 @@ class Workbench:
             if each["instance_id"] not in extras
         ]
         if len(running) == 1 and _suits(running[0]["placement"], need, placement, self.engines):
-            return wait_ready(self.agent.url, self.agent.api_key, running[0]["instance_id"], self.tell, LOAD_SECONDS)
+            return wait_ready(self.agent.url, self.agent.api_key, running[0], self.tell)
         if not self._placed:
             self._wait_unused()
             self._placed, self._before = True, [each["placement"] for each in running]
@@ -105,8 +103,7 @@ class Workbench:
         }  # fmt: skip
         if running:
             body["replace"] = True
-        placed = post(self.agent.url, self.agent.api_key, "/instance", body)
-        return wait_ready(self.agent.url, self.agent.api_key, placed["instance_id"], self.tell, LOAD_SECONDS)
+        return load_model(self.agent.url, self.agent.api_key, self.model, body, self.tell)
 
     def without_and_with_cache(
         self, need: Need, placement: PlacementAnswer | None, size_bytes: int
@@ -228,6 +225,8 @@ def _placement_in(value: Any, named: str) -> PlacementAnswer:
         for preview in value.get("previews") or ():
             if preview.get("error") is None and preview.get("placement"):
                 return preview["placement"]
+        if refused := next((each for each in value.get("previews") or () if each.get("error")), None):
+            raise BadInput(f"{named} is a plan without a placement. {refused['error']}")
         placement = value.get("placement", value)
         if isinstance(placement, dict) and {"model_id", "seats", "context_tokens", "concurrency"} <= placement.keys():
             return cast("PlacementAnswer", placement)  # the agent validates the placement

@@ -34,6 +34,10 @@ class Point:
         return self.prompt_tokens + self.output_tokens
 
 
+DEFAULT_POINTS = (Point(512, 128),)
+DEFAULT_REPEATS = 3
+
+
 def parse_counts(text: str, most: int = MAX_TOKENS) -> tuple[int, ...]:
     """Parse comma-separated counts such as `128,512,2048`, keeping their order and dropping duplicates.
 

@@ -135,7 +135,7 @@ def load(
         elif instance["placement"].get("auto_draft"):
             err.print(f"{instance['placement'].get('draft')} proposes draft tokens.", soft_wrap=True)
         if draft is not None and instance["placement"].get("draft") != draft:
-            err.print(f"It runs without {draft}: the log of the node that placed it says why.", soft_wrap=True)
+            err.print(f"It runs without {draft}: `meshinfer logs LAPTOP` says why.", soft_wrap=True)
 
 
 def saved_placement(url: str, api_key: str, model: str, named: str) -> Any:

@@ -166,7 +166,7 @@ def plan(
         layers=layers and [with_node_id(text, topology) for text in layers],
         memory_limits=memory and [_with_memory(with_node_id(text, topology), topology) for text in memory],
         nodes=nodes and [find_node(text, topology) for text in nodes],
-        exclude=exclude and [find_node(text, topology) for text in exclude],
+        exclude=exclude and [find_node(text, topology, may_be_away=True) for text in exclude],
         download_rate=download_rate,
         **engine_fields(engine, experts_on_disk),
     )

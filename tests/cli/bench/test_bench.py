@@ -90,7 +90,7 @@ def test_names_are_escaped_in_a_plot(tmp_path: Path, saved: tuple[str, str]):
     [
         ("{", "not JSON"),
         ("[]", "neither a placement nor a saved run"),
-        ('{"previews": [{"error": "too large"}]}', "neither a placement"),
+        ('{"previews": [{"error": "too large"}]}', "a plan without a placement. too large"),
         ('{"meshinfer_bench": 1}', "not a valid saved run"),
         ('{"meshinfer_bench": 2}', "newer meshinfer"),
     ],

@@ -47,7 +47,7 @@ def loaded(model: str) -> dict[str, object]:
 
 def says_loaded(agent: ScriptedAgent, *instances: dict[str, object]) -> None:
     agent.says("/instance", {"instances": list(instances)})
-    agent.says("/instance/abc", instances[0])
+    agent.says("/loads", {"phase": "ready", "waits_for": "", "instance": instances[0]})
 
 
 def test_launch_starts_the_coding_agent_with_the_loaded_model(tmp_path: Path, agent: ScriptedAgent):

@@ -20,8 +20,8 @@ SAVED = {
 
 
 def says_instance(agent: ScriptedAgent, instance: dict[str, Any]) -> None:
-    agent.says("/instance", {"instances": [instance], **instance})
-    agent.says("/instance/7f", instance)
+    agent.says("/instance", {"instances": [instance]})
+    agent.says("/loads", {"phase": "ready", "waits_for": "", "instance": instance})
     agent.says("/topology", {"nodes": {"ada": {"name": "first"}, "bob": {"name": "second"}}})
 
 
