@@ -24,6 +24,7 @@ from meshinfer.cli.commands import (
     launch,
     leave,
     load,
+    logs,
     members,
     mesh_name,
     models,
@@ -43,6 +44,7 @@ from meshinfer.cli.doctor.command import doctor
 from meshinfer.cli.engine import command as engine
 from meshinfer.cli.options import App, PlainGroup, home_named
 from meshinfer.cli.output.terminal import err, has_verbose, is_verbose, repeat_causes, show_error
+from meshinfer.cli.report.command import report
 from meshinfer.cli.share.command import share
 from meshinfer.cli.shell_completion import calling_powershell, install_in_powershell
 from meshinfer.system.terminal import command_line
@@ -68,6 +70,8 @@ COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("pair", "login", "signin"), "join CODE"),
     **dict.fromkeys(("code", "token"), "invite"),
     "key": "keys",
+    **dict.fromkeys(("log", "journal", "events"), "logs"),
+    **dict.fromkeys(("bugreport", "diagnostics", "collect-env"), "report"),
     **dict.fromkeys(("web", "ui", "dashboard"), "page"),
     **dict.fromkeys(("batches", "jobs"), "batch list"),
     **dict.fromkeys(("expose", "publish", "listen"), "open"),
@@ -233,6 +237,7 @@ app.add_typer(models.app, name="models", cls=_Models, rich_help_panel="Models")
 app.command(rich_help_panel="This node")(up.up)
 app.command(rich_help_panel="This node")(leave.leave)
 app.command(rich_help_panel="This node")(leave.restart)
+app.command(rich_help_panel="This node")(logs.logs)
 app.command(rich_help_panel="This node")(members.pause)
 app.command(rich_help_panel="This node")(members.resume)
 app.command(rich_help_panel="This node")(page.page)
@@ -246,6 +251,7 @@ app.add_typer(service.app, name="service", cls=_Group, rich_help_panel="This nod
 app.command(rich_help_panel="The mesh")(plan.plan)
 app.command(rich_help_panel="The mesh")(connect.connect)
 app.command(rich_help_panel="The mesh")(bench)
+app.command(rich_help_panel="The mesh")(report)
 app.command(rich_help_panel="The mesh")(load.load)
 app.add_typer(cache.app, name="cache", cls=_Cache, rich_help_panel="The mesh")
 keys.app.command("ls", hidden=True)(keys.list_keys)

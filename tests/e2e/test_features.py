@@ -373,7 +373,9 @@ def test_a_batch_asks_about_each_document_of_a_folder(mesh: LocalMesh, tmp_path:
     split(mesh, model)
     papers = write_files(tmp_path / "papers", {"a.docx": letter("docx"), "b.pdf": b"%PDF-1.7", "c.pdf": letter("pdf")})
     options = ["--api", mesh.url("beta"), "--home", str(tmp_path / "home"), "--max-tokens", "12", "--temperature", "0"]
-    result = CliRunner().invoke(app, ["batch", model, str(papers), "Who?", *options])
+    key = HTTP.post(f"{mesh.url('beta')}/keys", json={"name": "reader"}).json()["key"]  # a client needs no other
+    result = CliRunner().invoke(app, ["batch", model, str(papers), "Who?", "--api-key", key, *options])
+    HTTP.delete(f"{mesh.url('beta')}/keys/reader")
     with (tmp_path / "papers.results.csv").open(encoding="utf-8-sig", newline="") as file:
         rows = [(row["name"], bool(row["response"])) for row in csv.DictReader(file)]
     assert (result.exit_code, rows) == (1, [("a.docx", True), ("b.pdf", False), ("c.pdf", True)]), result.output
@@ -571,3 +573,35 @@ def test_two_models_with_one_name_both_stay_reachable(mesh: LocalMesh, tmp_path:
         assert templates("beta") == {"twin:latest": template, "other": "1"}
     wait_until(lambda: templates("alpha") == {"twin:latest": "1", "other": "333"}, SETTLE_SECONDS, "alpha lists both")
     assert chat(mesh, "twin", question(1))["usage"]["prompt_tokens"] == 3
+
+
+def test_a_report_and_anothers_log_have_no_secret_name_or_address(mesh: LocalMesh, tmp_path: Path) -> None:
+    model, home = add(mesh, language_model(tmp_path / "acme-contracts")), str(mesh.directory / "alpha")
+    key = HTTP.post(f"{mesh.url('alpha')}/keys", json={"name": "grandmother"}).json()["key"]
+    body = {"model": model, "messages": [{"role": "user", "content": "the-salaries"}], "max_tokens": 2}
+    response = HTTP.post(f"{mesh.url('beta')}/v1/chat/completions", json=body, timeout=PLACE_SECONDS).json()
+    for name in LAYERS:  # each laptop logs a warning that quotes this header
+        HTTP.get(f"{mesh.url(name)}/v1/models", headers={"Origin": "http://carols-intranet.example"})
+    personal = ["the-salaries", "carols-intranet", "grandmother", key, response["id"], str(mesh.directory)]
+
+    def run(*arguments: str) -> str:
+        done = CliRunner().invoke(app, [*arguments, "--home", home], env={"HF_HUB_OFFLINE": "1"})
+        assert done.exit_code == 0, done.output
+        return done.stdout
+
+    wait_until(lambda: "refused a request" in run("logs", "beta"), SETTLE_SECONDS, "beta has logged it")
+    wait_until(lambda: "carols-intranet" in run("logs"), SETTLE_SECONDS, "its owner reads all of alpha's log")
+    theirs = run("logs", "beta", "-v")
+    assert "alpha joined" in theirs
+    assert [each for each in personal if each in theirs] == []
+
+    run("report", "--bench", model, "-o", str(file := tmp_path / "report.md"))
+    report = file.read_text(encoding="utf-8")
+    for part in ("laptop 1 → laptop 2", "## Log of laptop 2", "laptop 1 joined", "GENERATED TOKENS/S", "versions"):
+        assert part in report
+    nodes = get(mesh.url("alpha"), "/topology")["nodes"]
+    hosts = [address.rpartition(":")[0].strip("[]") for node in nodes.values() for address in node["addresses"]]
+    code = HTTP.post(f"{mesh.url('alpha')}/invitation").json()["join_code"]
+    planted = [*personal, *LAYERS, model, code, *hosts, *(node_id[-8:] for node_id in nodes), mesh.url("alpha")]
+    assert [each for each in planted if each in report] == []
+    HTTP.delete(f"{mesh.url('alpha')}/keys/grandmother")

@@ -33,6 +33,8 @@ MAY_READ_IT = {
     "cli/commands/cache.py": "age of a block; the stamp of a switch, without an agent",
     "cli/doctor/machine.py": "comparison with a server's clock, to find a wrong one",
     "cli/agents/home_cache.py": "the stamp of a clear, without an agent",
+    "cli/commands/logs.py": "the option --since",
+    "cli/output/log_lines.py": "the time of a message",
     "cli/commands/keys.py": "the date of a key",
     "models/progress.py": "age of a file",
     "serving/records/files.py": "order of changes to a name: each is stamped later than the one that it replaces",
@@ -68,6 +70,7 @@ READS_IT = re.compile(r"\btime\.(time|time_ns|localtime|gmtime|ctime)\b|\b(datet
 READS_ANOTHER = re.compile(r"\btime\.(monotonic|perf_counter|process_time|thread_time)(_ns)?\b")
 WITHOUT_TRIO = {
     "garbage.py": "processor time, to find a calm moment",
+    "other_programs.py": "measures in a thread how much of a core it gets",
     "download.py": "runs in a process of its own",
     "hub_sender.py": "runs in a process of its own",
     "prompt_process.py": "runs in a process of its own",

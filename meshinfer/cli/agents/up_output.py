@@ -14,10 +14,12 @@ from rich.table import Table
 from rich.text import Text
 
 from meshinfer.base.display import printable
+from meshinfer.base.node_names import with_names
 from meshinfer.base.units import format_bytes
 from meshinfer.cli.agents.invitations import print_invitation
 from meshinfer.cli.output.terminal import err, home_option, out, with_home, without_details
 from meshinfer.config import Settings
+from meshinfer.serving.logs.wording import LIFETIME, NOTICES, is_for_people
 
 if TYPE_CHECKING:
     from meshinfer.agent import Started
@@ -25,19 +27,7 @@ if TYPE_CHECKING:
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
-log = logging.getLogger("meshinfer.cli.commands.up")
-
-_NEWS = frozenset(
-    (
-        log.name,
-        "meshinfer.agent_parts",
-        "meshinfer.mesh.roster_keeper",
-        "meshinfer.serving.machine.facts",
-        "meshinfer.serving.model_files.files",
-        "meshinfer.serving.placement.interruptions",
-    )
-)
-"""Loggers whose INFO messages are shown to users: mesh changes and slow operations."""
+log = logging.getLogger(NOTICES)
 
 
 def log_to_stderr(verbose: int, home: Path, *, for_people: bool) -> None:
@@ -68,17 +58,13 @@ def log_to_stderr(verbose: int, home: Path, *, for_people: bool) -> None:
     writer.start()
     atexit.register(writer.stop)
     waiting = QueueHandler(lines)
+    waiting.addFilter(lambda record: record.name != LIFETIME)
     waiting.setFormatter(logging.Formatter("%(message)s"))  # `handler` adds the time, level and logger name
     logging.basicConfig(level=logging.DEBUG if verbose > 1 else logging.ERROR, handlers=[waiting])
     logging.getLogger("meshinfer").setLevel(logging.DEBUG if verbose else logging.INFO)
     if not verbose:
         # At INFO, the HTTP server would log every request, and its address, which `up` prints anyway.
         logging.getLogger("meshinfer.http").setLevel(logging.WARNING)
-
-
-def is_for_people(record: logging.LogRecord) -> bool:
-    """Whether `up` shows this message without `--verbose`."""
-    return record.levelno >= logging.WARNING or record.name in _NEWS
 
 
 class _Formatter(logging.Formatter):
@@ -90,7 +76,7 @@ class _Formatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         text = printable(with_home(super().format(record), self._home))
-        return without_details(text) if self._for_people else text
+        return without_details(with_names(text)) if self._for_people else text
 
 
 def show_started(started: Started, settings: Settings, *, as_json: bool) -> None:

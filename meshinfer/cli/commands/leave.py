@@ -27,7 +27,9 @@ def leave(
     api_key: ApiKeyOption = "",
     wipe: Annotated[
         bool,
-        typer.Option("--wipe", help="Then delete this laptop's prefix cache, files and batches, whoever sent them."),
+        typer.Option(
+            "--wipe", help="Then delete this laptop's prefix cache, log, files and batches, whoever sent them."
+        ),
     ] = False,
     yes: YesOption = False,
 ) -> None:
@@ -77,6 +79,7 @@ def _wipe(place: Path) -> None:
     from meshinfer.cli.agents.home_cache import clear_in_home
     from meshinfer.cli.batch.jobs import forget_jobs
     from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
+    from meshinfer.serving.logs.log_file import delete_log
     from meshinfer.topology.cache_rules import ALL_MODELS
 
     if not place.is_dir():
@@ -84,8 +87,9 @@ def _wipe(place: Path) -> None:
     with one_agent(place):  # an agent that started meanwhile would write its copies again
         CopyDatabase(place / DIRECTORY).erase()
         forget_jobs(place)
+        delete_log(place)
         clear_in_home(place, ALL_MODELS, on_mesh=False)
-    err.print("Deleted this laptop's prefix cache, files and batches. Its models, settings and chats stay.")
+    err.print("Deleted this laptop's prefix cache, log, files and batches. Its models, settings and chats stay.")
 
 
 def restart(home: HomeOption = None) -> None:

@@ -28,6 +28,7 @@ from meshinfer.cli.output.mesh_texts import (
     lost_already,
     lost_with,
     name_of,
+    overload,
     reduced_text,
     remark_lines,
     round_trip,
@@ -160,11 +161,15 @@ def mesh(
     """
     nodes = topology["nodes"]
     parts: list[RenderableType] = [nodes_table(nodes, instances, here, verbose=verbose)]
+    if away := sorted(topology.get("away", {}).values()):
+        parts.append(Paragraph(f"{format_list(away)} {'are' if away[1:] else 'is'} away.", "dim"))
     if verbose or not has_one_version(nodes):
         parts += ["", Text(version_text(nodes), style="dim")]
     for node_id, node in nodes.items():
         if warning := node.get("warning"):
             parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {warning}", "red")]
+        if error := overload(node_id, nodes):
+            parts += ["", Paragraph(str(error), "yellow")]
         for fault in gpu_faults(node):
             text = with_home(fault, home) if node_id == here else fault
             parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {text}", "yellow")]
@@ -224,7 +229,7 @@ def nodes_table(nodes: Nodes, instances: list[InstanceAnswer], here: str = "", *
     more = ("ID", "CPU LOAD", "SEATS") if verbose else ("LINK",) if len(nodes) > 1 else ()
     headings = ("NODE", "MEMORY FREE", "PROCESSOR", *more)
     table = Table(*headings, right=("MEMORY FREE", "CPU LOAD", "SEATS"), folds=() if verbose else ("PROCESSOR", "LINK"))
-    for node_id, node in nodes.items():
+    for node_id, node in sorted(nodes.items(), key=lambda each: each[0] != here):
         cells = {
             "ID": short(node_id),
             "CPU LOAD": f"{node['load']:.2f}",
@@ -236,7 +241,7 @@ def nodes_table(nodes: Nodes, instances: list[InstanceAnswer], here: str = "", *
                 name_of(node_id, nodes),
                 (f" {systems[node_id]}".rstrip() if shows_system else "", "dim"),
                 (" (asked)" if node_id == here else "", "dim"),
-                (" leaving" if node.get("leaving") else " paused" if node.get("paused") else "", "yellow"),
+                (next((f" {each}" for each in ("leaving", "paused", "overloaded") if node.get(each)), ""), "yellow"),
             ),
             f"{format_bytes(node['memory_free_bytes'])} of {format_bytes(node['memory_bytes'])}",
             (printable if verbose else without_cpu_name)(node["accelerator"]),

@@ -134,7 +134,8 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
         for sentence in news.update(topology, left, trio.current_time()):
             log.info("%s", sentence)
         # The callback re-raises any exception, so that it is logged.
-        suggesting.submit(suggest, topology, news.own).add_done_callback(Future[None].result)
+        if not as_json:
+            suggesting.submit(suggest, topology, news.own).add_done_callback(Future[None].result)
 
     async def run() -> None:
         async with trio.open_nursery() as nursery:
@@ -142,12 +143,11 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
             nursery.start_soon(_cancel_on_signal, nursery.cancel_scope)
             if with_stdin:
                 nursery.start_soon(_cancel_at_end_of_stdin, nursery.cancel_scope)
-            on_change = None if as_json else on_topology
             await run_agent(
                 settings,
                 lambda step: steps.tell(f"starting: {step} …"),
                 show,
-                on_change,
+                on_topology,
                 patience=patience,
                 save_setting=partial(store, settings.home),
             )

@@ -6,7 +6,9 @@
 | `network.py` | Defender Firewall and WSL |
 | `mesh.py` | findings from the running agent's mesh state and warnings. Pure |
 | `self_test/` | `--self-test`: tokens, memory and speed of a model on this device |
-| `command.py` | runs all checks and shows the findings |
+| `dropouts.py` | findings about lost and overloaded laptops, and lossy links. Pure |
+| `checks.py` | runs all checks, also for `meshinfer report` |
+| `command.py` | shows the findings |
 
 Start with `command.py`.
 """

@@ -19,6 +19,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.https import rejected_certificate
 from meshinfer.base.units import GIB, format_bytes, format_wait
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.doctor.finding import Finding
@@ -44,6 +45,7 @@ LITTLE_MEMORY_BYTES = GIB
 HUB_SECONDS = 10.0
 CLOCK_SECONDS = 60.0
 """Tolerated clock error. A larger error can fail TLS, because a new server's certificate may be minutes old."""
+_OFFLINE = "models come from other laptops and from disks"
 _MOVE_MODELS = "name a directory on another disk with `meshinfer config set models_dir PATH`"
 
 
@@ -239,17 +241,16 @@ def hub() -> list[Finding]:
             from huggingface_hub import constants  # noqa: PLC0415
 
             if constants.HF_HUB_OFFLINE:
-                text = "HF_HUB_OFFLINE is set: models come only from other nodes and from this machine"
-                return [Finding("hub", text, "unset HF_HUB_OFFLINE to download others", "notice")]
+                return [Finding("offline", f"HF_HUB_OFFLINE is set: {_OFFLINE}")]
             asked = time.time()
             answer: httpx.Response = client.head(constants.ENDPOINT)
     except MeshinferError as error:
-        date = f"{datetime.now().astimezone():%Y-%m-%d %H:%M}"  # shown because a wrong clock invalidates certificates
-        do = (
-            f"check the connection, HTTPS_PROXY, SSL_CERT_FILE, HF_ENDPOINT and this machine's clock, which says {date}. "
-            "Models of other nodes can be used without the hub"
-        )
-        return [Finding("hub", error.what, do, "notice")]
+        if rejected_certificate(error.__cause__ or error):
+            date = f"{datetime.now().astimezone():%Y-%m-%d %H:%M}"  # a wrong clock invalidates certificates
+            return [Finding("hub", error.what, f"check this machine's clock, which says {date}; {error.do}", "notice")]
+        if isinstance(error.__cause__, httpx.NetworkError | httpx.TimeoutException):
+            return [Finding("offline", f"no internet: {_OFFLINE}")]
+        return [Finding("hub", error.what, "check HTTPS_PROXY and HF_ENDPOINT; only downloads need the hub", "notice")]
     return [Finding("hub", f"{endpoint()} answers"), *clock(answer.headers, (asked + time.time()) / 2)]
 
 

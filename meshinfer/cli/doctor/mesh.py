@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from meshinfer.base.units import format_bytes, format_wait
+from meshinfer.base.units import format_bytes, format_list, format_wait
+from meshinfer.cli.doctor.dropouts import lossy_links, overloads, recent_losses, remedy
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.output.access_texts import access_lines, is_answered
 from meshinfer.cli.output.mesh_texts import (
@@ -24,9 +25,9 @@ if TYPE_CHECKING:
     from meshinfer.api.admin.schemas import Nodes
 
 _AWAY = {
-    "suspect": "is not responding",
-    "distant": "is reached only by other nodes",
-    "dead": "is lost",
+    "suspect": "has not responded for {}",
+    "distant": "has been reached only through other laptops for {}",
+    "dead": "was lost {} ago",
 }
 _ON_CARDS = {*LASTING_TOPICS, WarningTopic.BLOCKED_RUNNER}
 
@@ -51,17 +52,12 @@ def findings(
     if len(nodes) > 1 or not (sections["members"] or releases or sections.get("interruptions")):
         found += _nodes(here, nodes, sections["links"], tuple(tunnels))
     found += [Finding("versions", each["summary"], each["remedy"], "bad") for each in releases.values()]
+    dropouts, own_name = list(sections.get("dropouts", {}).values()), name_of(here, nodes)
     for node_id, member in sections["members"].items():
         if member["state"] in _AWAY and node_id not in releases:
-            name = member["name"] or name_of(node_id, nodes)
-            ago = format_wait(max(0.0, now - member["since"]))
-            text = f"{name} {_AWAY[member['state']]}, since {ago}: {member['cause']}"
-            do = (
-                "check the network between them"
-                if member.get("stalls")
-                else "check that it is awake and in this network"
-            )
-            found.append(Finding("node", text, do, "notice"))
+            loss = next((each for each in dropouts if each["node_id"] == node_id and each["back_at"] is None), None)
+            found.append(_absent(member["name"] or name_of(node_id, nodes), member, loss, own_name, now))
+    found += overloads(nodes) + lossy_links(sections["links"].values(), nodes) + recent_losses(dropouts, own_name, now)
     for link in sections["links"].values():
         if link["blocked"]:
             source, target = name_of(link["source"], nodes), name_of(link["target"], nodes)
@@ -93,6 +89,31 @@ def findings(
             ago = format_wait(max(0.0, now - warning["last"]))
             found.append(Finding("warning", f"{ago} ago: {warning['text']}", state="notice"))
     return found
+
+
+def _absent(name: str, member: Mapping[str, Any], loss: Mapping[str, Any] | None, own_name: str, now: float) -> Finding:
+    text = f"{name} {_AWAY[member['state']].format(format_wait(max(0.0, now - member['since'])))}"
+    if member.get("stalls"):
+        return Finding("node", f"{text}: {member['cause']}", "check the network between them", "notice")
+    if loss and loss["cause"] == "ended":
+        return Finding(
+            "node",
+            f"{text}: it closed its connection",
+            f"run `meshinfer up` on {name}; `meshinfer logs` there may say why it ended",
+            "notice",
+        )
+    if loss and loss["cause"] == "overloaded":
+        return Finding("node", f"{text}, while it was overloaded", remedy(loss, own_name), "notice")
+    return Finding("node", text, "check that it is awake and in this network, and runs meshinfer", "notice")
+
+
+def away_members(members: Iterable[Mapping[str, Any]], state: Mapping[str, Any]) -> list[Finding]:
+    """One calm finding for the laptops of `GET /members` that have left, or were lost long ago."""
+    sections = state["changed"]
+    told = {node_id for node_id, each in sections["members"].items() if each["state"] in _AWAY}
+    told |= sections.get("other_releases", {}).keys()
+    names = sorted(each["name"] for each in members if not each["is_present"] and each["node_id"] not in told)
+    return [Finding("node", f"{format_list(names)} {'are' if names[1:] else 'is'} away")] if names else []
 
 
 def incomplete_models(lost_layers: dict[str, Any]) -> list[Finding]:
@@ -169,8 +190,8 @@ def _nodes(here: str, nodes: Nodes, links: Mapping[str, Any], tunnels: tuple[str
         return [
             Finding(
                 "node",
-                f"{nodes[node_id]['name']} is connected: {round_trip(links.get(f'{here} {node_id}'), nodes)}, at "
-                f"{', '.join(nodes[node_id]['addresses']) or 'no known address'}",
+                f"{nodes[node_id]['name']} is connected, at {next(iter(nodes[node_id]['addresses']), 'no known address')}: "
+                f"round trip {round_trip(links.get(f'{here} {node_id}'), nodes)}",
             )
             for node_id in others
         ]

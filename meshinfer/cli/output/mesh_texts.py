@@ -12,6 +12,7 @@ from rich.console import Group
 from rich.text import Text
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.node_names import called
 from meshinfer.base.units import format_layers, format_rate, format_seconds
 from meshinfer.cli.output.terminal import Paragraph, printable, warn, with_home
 
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
 _MOST_REMARKS = 5
+_BUSY_SHARE = 0.4
+"""A load from which other programs explain an overload. The figure is smoothed, so it reaches a half at first."""
 
 
 class Named(TypedDict):
@@ -73,7 +76,7 @@ def round_trip(link: LinkAnswer | None, nodes: Mapping[str, Named] | None = None
     if link.get("bandwidth_gbps"):
         parts.append(f"{link['bandwidth_gbps']:.3g} Gbit/s")
     if loss := link.get("loss"):
-        parts.append(f"{loss:.0%} lost")
+        parts.append(f"{loss:.0%} of pings lost")
     if relay := link.get("relay"):
         parts.append(f"via {name_of(relay, nodes or {})}")
     if link.get("degraded"):
@@ -83,6 +86,20 @@ def round_trip(link: LinkAnswer | None, nodes: Mapping[str, Named] | None = None
     if interface := link.get("interface"):
         parts.append(f"over {printable(interface)}")
     return ", ".join(parts)
+
+
+def overload(node_id: str, nodes: Nodes) -> MeshinferError | None:
+    """The cause and the remedy if a node is overloaded."""
+    node, name = nodes[node_id], name_of(node_id, nodes)
+    if not node.get("overloaded"):
+        return None
+    why = (
+        "other programs take nearly all of its processor" if node["load"] >= _BUSY_SHARE else "it keeps standing still"
+    )
+    return MeshinferError(
+        f"{name} is overloaded: {why}, so it responds late and may drop out",
+        do=f"close programs on {name} that use much processor time or memory; the network is not the cause",
+    )
 
 
 def lost_with(losses: dict[str, LostModels], nodes: Nodes, *, verbose: bool = True) -> list[str]:
@@ -168,7 +185,7 @@ def short(node_id: str) -> str:
 def name_of(node_id: str, nodes: Mapping[str, Named]) -> str:
     """A node's display name. If nodes share a name, as they do until one is renamed, the end of the id is appended."""
     if (node := nodes.get(node_id)) is None:
-        return short(node_id)
+        return printable(called(node_id))
     is_shared = sum(each["name"] == node["name"] for each in nodes.values()) > 1
     return printable(node["name"]) + f" ({short(node_id)})" * is_shared
 

@@ -51,7 +51,7 @@ _causes: list[Text] = []
 """The warnings that `warn_of_cause` has printed. They are repeated if the command fails."""
 
 _VERBOSE = "meshinfer.verbose"
-_INSTANCE = r"instance '?[0-9a-f]{16}'?(?: epoch \d+)?"
+_INSTANCE = r"instance '?(?:[0-9a-f]{16}|<id>)'?(?: epoch \d+)?"
 _WORDINGS = tuple(
     (re.compile(rf"(?<![\w/.-])(?:{pattern})(?![\w/-])"), wording)
     for pattern, wording in (

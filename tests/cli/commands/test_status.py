@@ -175,7 +175,7 @@ def test_unmeasured_and_estimated_links_are_marked():
 def test_link_shows_round_trip_of_activations_and_problems():
     link = {"latency_us": 20000.0, "channel_rtt_us": 210.0, "bandwidth_gbps": 9.125, "loss": 0.05, "degraded": True}
 
-    assert round_trip(link) == "210 µs, 9.12 Gbit/s, 5% lost, degraded"
+    assert round_trip(link) == "210 µs, 9.12 Gbit/s, 5% of pings lost, degraded"
     assert round_trip({"latency_us": 50.0, "blocked": True}) == "100 µs, blocked"
 
 

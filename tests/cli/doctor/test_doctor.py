@@ -81,6 +81,13 @@ def test_a_single_laptop_is_fine_and_gets_advice_on_request(
     assert [("multicast" in text, "libraries" in text) for text in (short, long)] == [(False, False), (True, True)]
 
 
+@pytest.mark.parametrize("is_on_purpose", [False, True])
+def test_being_offline_is_one_calm_line(unused_url: str, monkeypatch: pytest.MonkeyPatch, is_on_purpose: bool):
+    monkeypatch.setattr(constants, "ENDPOINT", unused_url)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", is_on_purpose)
+    assert [(each.about, each.state, each.do) for each in machine.hub()] == [("offline", "good", "")]
+
+
 def test_without_an_agent_this_machine_is_checked(unused_url: str, tmp_path: Path):
     done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", unused_url, "--json"])
 

@@ -52,7 +52,7 @@ def test_a_healthy_mesh_needs_nothing():
     event = state(nodes={"a": node("anna"), "b": node("ben")}, links={"a b": link})
 
     assert told(event) == {}
-    assert any("ben is connected: 200 µs, at 192.0.2.1:4001" in one.text for one in findings(event, "1"))
+    assert any("ben is connected, at 192.0.2.1:4001: round trip 200 µs" in one.text for one in findings(event, "1"))
 
 
 def test_a_lonely_node_is_told_of_the_vpn():
@@ -74,9 +74,37 @@ def test_each_problem_of_the_mesh_has_its_remedy():
     found = told(event)
 
     assert found["firewall"] == ("anna reaches ben, but not its runners", ALLOW_RUNNERS)
-    assert found["node"][0] == "carol is lost, since 2 min: no answer for 5 s"
+    assert found["node"][0] == "carol was lost 2 min ago"
     assert found["versions"] == ("dora runs a newer meshinfer", "update this laptop")
     assert found["warning"][0] == "60 s ago: another mesh is nearby"
+
+
+def test_an_overload_and_a_lossy_link_have_different_remedies():
+    link = {"source": "a", "target": "b", "blocked": False, "latency_us": 100.0}
+    busy = state(nodes={"a": node("anna"), "b": node("ben", overloaded=True, load=1.0)}, links={"a b": link})
+    lossy = state(nodes={"a": node("anna"), "b": node("ben")}, links={"a b": link | {"loss": 0.2}})
+
+    ((text, do),) = told(busy).values()
+    assert (text.startswith("ben is overloaded: other programs"), do.startswith("close programs on ben")) == (
+        True,
+        True,
+    )
+    ((text, do),) = told(lossy).values()
+    assert (text, "cable" in do) == ("the link between anna and ben loses 20% of its pings", True)
+
+
+def test_losses_are_counted_by_cause_and_old_ones_are_no_problem():
+    def loss(ago: float, cause: str, why: str) -> dict[str, Any]:
+        times = {"lost_at": NOW - ago, "back_at": NOW - ago + 12}
+        return {"node_id": "b", "name": "ben", "cause": cause, "why": why, "is_own_fault": False, **times}
+
+    losses = [loss(7200, "network", "no network"), *(loss(ago, "asleep", "it was asleep") for ago in (600, 120))]
+    found = findings(state(dropouts={str(at): each for at, each in enumerate(losses)}), "1")
+
+    assert [(each.state, each.text, each.do[:13]) for each in found if each.about == "losses"] == [
+        ("good", "ben was lost 2 h 0 min ago, for 12 s: no network", ""),
+        ("notice", "ben was lost 2 times, last 2 min ago, for 12 s: it was asleep", "keep ben open"),
+    ]
 
 
 def test_an_agent_that_runs_an_older_build_is_to_be_restarted():

@@ -21,6 +21,7 @@ from meshinfer.cli.commands import service
 from meshinfer.mesh import lan_access, responder
 from meshinfer.mesh.key_copies import MAX_WARNING
 from meshinfer.system.network.local_network import DETACHED_VARIABLE, REFUSED
+from meshinfer.wire.warning_topics import WarningTopic
 from tests.cli.scripted_agent import ScriptedAgent
 
 LAN = [IPv4Interface("192.168.1.20/24")]
@@ -29,7 +30,15 @@ WARNING = f"{REFUSED}. Allow it for Python"
 
 def warns(agent: ScriptedAgent, warning: str) -> None:
     agent.says("/node_id", "a")
-    agent.says("/topology", {"nodes": {"a": {"warning": warning}, "b": {"warning": WARNING}}})
+    agent.says(
+        "/topology",
+        {
+            "nodes": {
+                "a": {"warning": warning, "warning_topic": warning and WarningTopic.LAN_ACCESS},
+                "b": {"warning": WARNING},
+            }
+        },
+    )
 
 
 @pytest.mark.parametrize(

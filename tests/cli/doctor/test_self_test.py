@@ -15,7 +15,7 @@ from meshinfer.cli.app import app
 from meshinfer.cli.bench.figures import summarise
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.doctor.self_test import parts
-from meshinfer.cli.doctor.self_test.report import LOG_LINES, make_report, private_texts
+from meshinfer.cli.doctor.self_test.report import LOG_LINES, make_report
 from meshinfer.cli.doctor.self_test.sandbox import Sandbox, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import (
     Request,
@@ -27,6 +27,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_tokens,
 )
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu, GpuChoice
+from meshinfer.system.redaction import private_texts
 
 REQUEST = Request("greedy", (9,), 3)
 WHOLE, OTHER = SampledTokens(REQUEST, (1, 2, 3)), SampledTokens(REQUEST, (1, 5, 6))

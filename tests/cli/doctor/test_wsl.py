@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
 from meshinfer.cli.commands import up
-from meshinfer.cli.doctor import command
+from meshinfer.cli.doctor import checks
 from meshinfer.system.network import wsl
 from meshinfer.system.network.wsl import is_behind_wsl_nat
 from meshinfer.transport.addresses import dialable_hosts, lan_interfaces
@@ -69,7 +69,7 @@ def test_up_join_and_invite_explain_nat(tmp_path: Path, monkeypatch: pytest.Monk
 
 def test_doctor_explains_nat(tmp_path: Path) -> None:
     set_mode(tmp_path, "nat")
-    (found,) = dict(command._checks(tmp_path, None, None, ""))["checking the network"]()
+    (found,) = dict(checks._checks(tmp_path, None, None, ""))["checking the network"]()
     assert found.state == "notice"
     assert REMEDY in found.do
     assert "on Windows itself" in found.do

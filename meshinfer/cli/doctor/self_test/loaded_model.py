@@ -14,7 +14,8 @@ from meshinfer.base.units import format_layers
 from meshinfer.cli.agent_client import get, instances_of, post_and_wait
 from meshinfer.cli.agents.agent_lookup import mesh_model, weights_of
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.doctor.self_test.report import SelfTestReport, make_report, private_texts
+from meshinfer.cli.doctor.self_test.report import SelfTestReport, make_report
+from meshinfer.system.redaction import private_texts
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
 
 if TYPE_CHECKING:

@@ -40,7 +40,7 @@ from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Measured
 from meshinfer.cli.doctor import confinement, machine
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.cli.doctor.self_test.report import SelfTestReport, make_report, private_texts
+from meshinfer.cli.doctor.self_test.report import SelfTestReport, make_report
 from meshinfer.cli.doctor.self_test.sandbox import Sandbox, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import (
     TIE_IN_16_BITS,
@@ -64,6 +64,7 @@ from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.hardware.nvidia import CPU, choose_gpus, cuda_build
 from meshinfer.system.host import gpu_api
 from meshinfer.system.processes import module_command
+from meshinfer.system.redaction import private_texts
 from meshinfer.system.signals import kill_trees
 
 MODEL = "self-test"

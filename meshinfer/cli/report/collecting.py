@@ -1,0 +1,120 @@
+"""Collects what a report says. A part that fails is reported as such, because a broken mesh needs a report most."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from tempfile import gettempdir
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from meshinfer.base.errors import DeadlineExceeded, Forbidden, MeshinferError, UnknownModel
+from meshinfer.base.node_names import known_names
+from meshinfer.cli.agent_client import NoAgent, get, login_key
+from meshinfer.cli.agents.agent_lookup import agent_url, mesh_model
+from meshinfer.cli.agents.log_pages import LogSource, pages, through_agent
+from meshinfer.cli.bench.agent import agent_for
+from meshinfer.cli.bench.measuring import Measurement
+from meshinfer.cli.bench.placing import workbench
+from meshinfer.cli.bench.points import DEFAULT_POINTS, DEFAULT_REPEATS
+from meshinfer.cli.bench.report import Report
+from meshinfer.cli.doctor import machine
+from meshinfer.cli.doctor.checks import run_checks
+from meshinfer.cli.doctor.finding import Finding
+from meshinfer.cli.doctor.self_test.parts import run_self_test
+from meshinfer.cli.options import home_or_default
+from meshinfer.cli.output.access_texts import access_of
+from meshinfer.serving.logs.log_file import read_log
+from meshinfer.system.redaction import private_texts, secret_texts
+from meshinfer.wire.logs import LogEntry, LogQuery
+
+if TYPE_CHECKING:
+    from meshinfer.api.admin.schemas import InstanceAnswer, Nodes
+
+_LOG_ENTRIES = 200
+"""The number of messages from each laptop's log, about 20 KB."""
+
+
+@dataclass
+class MeshFacts:
+    """The content of a report, before names and addresses are removed."""
+
+    private: dict[str, str]
+    """Each text to remove, other than the names of laptops and models, with its placeholder."""
+    findings: list[Finding] = field(default_factory=list[Finding])
+    names: dict[str, str] = field(default_factory=dict[str, str])
+    """The name of each laptop by its id, also of those that are away. The asked one comes first."""
+    nodes: Nodes = field(default_factory=dict)
+    instances: list[InstanceAnswer] = field(default_factory=list)
+    model_ids: set[str] = field(default_factory=set[str])
+    logs: dict[str, list[LogEntry] | MeshinferError] = field(default_factory=dict)
+    """The logs by node id. Without an agent, that of this laptop has an empty id."""
+    self_test: str = ""
+    bench: Report | MeshinferError | None = None
+
+    @property
+    def labels(self) -> dict[str, str]:
+        return {node_id: f"laptop {number}" for number, node_id in enumerate(self.names, 1)}
+
+
+def collect(
+    api: str | None, home: Path | None, api_key: str, tell: Callable[[str], None], *, bench: str | None, self_test: bool
+) -> MeshFacts:
+    """Ask the mesh, and run the checks. Raises if the agent refuses the key, or if the mesh lacks the model `bench`."""
+    place = home_or_default(home)
+    settings, _ = machine.settings(place)
+    keys = [api_key, settings.api_key, login_key(api or "")]
+    facts = MeshFacts(private_texts(Path(gettempdir()), keys) | secret_texts((place, settings.models_path), ()))
+    hosts = [urlsplit(api or "").hostname, *(peer.rpartition(":")[0] or peer for peer in settings.peers)]
+    facts.private |= dict.fromkeys(filter(None, hosts), "<address>")
+    if bench:  # first, so that a mistyped name fails at once, and the logs cover the measurement
+        facts.bench = _measured(bench, api, home, api_key, tell)
+    tell("reading the logs …")
+    try:
+        _ask_mesh(facts, agent_url(api, home, updates=False), api_key)
+    except (NoAgent, DeadlineExceeded):  # the checks say so
+        facts.logs[""] = _latest(partial(read_log, place))
+    facts.findings = run_checks(api, home, api_key, tell)
+    facts.private |= {name: "<laptop>" for name in known_names().values() if name not in facts.names.values()}
+    if self_test:
+        facts.self_test = run_self_test(tell, settings.gpus, keys).text()
+    return facts
+
+
+def _ask_mesh(facts: MeshFacts, url: str, api_key: str) -> None:
+    topology, here = get(url, api_key, "/topology"), get(url, api_key, "/node_id")
+    facts.nodes = topology["nodes"]
+    names = {node_id: node["name"] for node_id, node in facts.nodes.items()} | topology.get("away", {})
+    facts.names = dict(sorted(names.items(), key=lambda each: each[0] != here))
+    facts.instances = get(url, api_key, "/instance")["instances"]
+    access = access_of(url, api_key)
+    hosts = (urlsplit(each or "").hostname for each in (access["url"], *(it["url"] for it in access["laptops"])))
+    facts.private |= dict.fromkeys(filter(None, (access["name"], *hosts)), "<address>")
+    facts.model_ids = {each["model_id"] for each in get(url, api_key, "/models")["models"]}
+    for node_id in filter(facts.nodes.__contains__, facts.names):
+        facts.logs[node_id] = _latest(through_agent(url, api_key, node_id))
+
+
+def _latest(source: LogSource) -> list[LogEntry] | MeshinferError:
+    try:
+        return [entry for page in pages(source, LogQuery(tail=_LOG_ENTRIES, details=True)) for entry in page.entries]
+    except MeshinferError as error:
+        return error
+
+
+def _measured(
+    name: str, api: str | None, home: Path | None, api_key: str, tell: Callable[[str], None]
+) -> Report | MeshinferError:
+    """Measure as `meshinfer bench` does by default. A model that fails is a result too, but one that is unknown is not."""
+    try:
+        with agent_for(name, api, home, api_key, tell) as agent:
+            model = mesh_model(agent.url, api_key, name)
+            with workbench(agent, model, tell) as bench:
+                return Measurement(bench, DEFAULT_POINTS, DEFAULT_REPEATS, secrets.randbits(32), tell).of([None])[0]
+    except (UnknownModel, Forbidden):
+        raise
+    except MeshinferError as error:
+        return error
