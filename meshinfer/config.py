@@ -93,7 +93,11 @@ class Settings:
     # --- membership ---
     open_mesh: bool = _setting(
         False,
-        flag=SettingFlag(_IDENTITY, "Anyone in the network may join. For isolated networks only.", names=("--open",)),
+        flag=SettingFlag(
+            _IDENTITY,
+            "Any laptop may join without a code. For isolated networks only; for clients, see `meshinfer open`.",
+            names=("--open",),
+        ),
     )
     """Anyone on the network may join. For isolated networks only."""
     mesh_key_file: Path | None = _setting(

@@ -23,7 +23,7 @@ from meshinfer.base.pasted import bare_key
 from meshinfer.cli.agent_client import delete, events_in, get, given, login_key, open_stream, post_and_wait, take_login
 from meshinfer.cli.agents.agent_lookup import mesh_model, mesh_names
 from meshinfer.cli.agents.background import api_key_of, end_agent, ensure_agent
-from meshinfer.cli.agents.instances import engine_fields
+from meshinfer.cli.agents.instances import Loader, engine_fields, is_same_placement
 from meshinfer.cli.agents.model_choice import weights_to_get
 from meshinfer.cli.agents.stale_agent import update_agent
 from meshinfer.cli.configuration.settings_file import settings_of
@@ -67,6 +67,8 @@ class ModelPlan:
     """Decode speed of a single request."""
     kv_cache: str = "f32"
     """The format of the KV cache: `f32`, `f16` or `q8`."""
+    placement: Any = field(default=None, compare=False, repr=False)
+    """What `Node.load` sends. Its content is internal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +132,9 @@ class Node:
         kv_cache: str | None = None,
         engine: str | None = None,
         experts_on_disk: bool = False,
+        nodes: Sequence[str] = (),
+        layers: Mapping[str, int] | None = None,
+        strategy: str | None = None,
     ) -> ModelPlan:
         """The best placement of a model on the mesh as it is now.
 
@@ -142,6 +147,9 @@ class Node:
             kv_cache: the KV cache format: `auto`, `f32`, `f16` or `q8`. By default, the node's setting.
             engine: `mlx` or `llama` for all layers. By default, the planner chooses.
             experts_on_disk: whether experts may stay on the disk if the model does not fit otherwise.
+            nodes: the names of the only nodes to use.
+            layers: how many layers some nodes get, by name. The planner places the rest.
+            strategy: `pipeline`, `tensor` or `hybrid`. By default, the planner chooses.
         """
         known = mesh_names(self.url, self.api_key)
         typed, model = model, weights_to_get(model, known)
@@ -150,13 +158,16 @@ class Node:
             model = alias
         is_running = any(each["model_id"] == model for each in self._get("/instance")["instances"])
         body = given(model_id=model, context=context_tokens, concurrency=concurrency, replace=is_running or None)
-        best = self._get(
-            "/instance/previews", body | given(kv_cache=kv_cache) | engine_fields(engine, experts_on_disk)
-        )["previews"][0]
+        body |= given(kv_cache=kv_cache, strategy=strategy) | engine_fields(engine, experts_on_disk)
+        body |= given(
+            nodes=([nodes] if isinstance(nodes, str) else list(nodes)) or None,
+            layers=[f"{name}={count}" for name, count in (layers or {}).items()] or None,
+        )
+        best = self._get("/instance/previews", body)["previews"][0]
         if best["error"] is not None:
             raise NoRoom(best["error"], reason=best.get("reason", ""), summary=best.get("summary", ""))
         names = {node_id: node["name"] for node_id, node in self._get("/topology")["nodes"].items()}
-        layers = tuple(
+        planned = tuple(
             PlannedLayers(
                 names.get(seat["node_id"], seat["node_id"]),
                 seat["start"],
@@ -168,7 +179,18 @@ class Node:
         )
         speed: dict[str, float] = best["prediction"] or {}
         predicted = speed.get("ttft_seconds"), speed.get("tokens_per_second_alone")
-        return ModelPlan(best.get("model_id", model), layers, best["reason"], *predicted, best.get("kv_cache", "f32"))
+        model, kv_cache = best.get("model_id", model), best.get("kv_cache")
+        return ModelPlan(model, planned, best["reason"], *predicted, kv_cache or "f32", best["placement"])
+
+    def load(self, plan: ModelPlan) -> None:
+        """Load a model exactly as `plan` has placed it, and wait until it is ready. It is downloaded if necessary.
+
+        This replaces another placement of the model, unless that is serving requests.
+        """
+        if not (wanted := getattr(plan, "placement", None)):
+            raise BadInput(f"{plan!r:.64} is not a plan", expected="the result of `Node.plan`")
+        loader = Loader(self.url, self.api_key, provide_model(plan.model, self.url, self.api_key, self._home))
+        loader.ready({"placement": wanted}, lambda running: is_same_placement(running, wanted), lambda _: None)
 
     def generate(
         self,

@@ -14,6 +14,9 @@ $Download = @{
     Url     = 'https://api.nuget.org/v3-flatcontainer/python/3.13.14/python.3.13.14.nupkg'
     Sha256  = '9ac15cfa6cab1115c83d48f2af55c554efa4d1bb044bbc4ab1c9d17ad426e16c'
 }
+$policy = Get-ItemProperty 'HKLM:\SYSTEM\CurrentControlSet\Control\CI\Policy' -ErrorAction SilentlyContinue
+$mayBlock = $policy.VerifiedAndReputablePolicyState -eq 1 # Smart App Control
+$needs = if ($mayBlock) { '' } else { 'meshinfer needs Windows 10 or 11 on x64, or Windows 11 on Arm.' }
 
 # The version of a Python that fits, or nothing. The Store's Python would hide its files in AppData from other programs.
 function Get-FittingVersion([string]$Python) {
@@ -100,7 +103,7 @@ function Install-Python([string]$App, [string]$Scratch) {
     Expand-Folder $archive 'tools/' $folder
     $python = Join-Path $folder 'python.exe'
     if (-not (Get-FittingVersion $python)) {
-        throw "$python does not run here. meshinfer needs Windows 10 or 11 on x64, or Windows 11 on Arm."
+        throw "$python does not run here. $needs"
     }
     $python
 }
@@ -140,5 +143,9 @@ try {
     Write-Host $_.Exception.Message -ForegroundColor Red
 } finally {
     Remove-Item -LiteralPath $scratch -Recurse -Force -ErrorAction SilentlyContinue
+}
+if ($mayBlock) { # also after a success, because it may block the new meshinfer.exe
+    Write-Host ('Smart App Control is on, and may block the unsigned programs of meshinfer. If one does not start, ' +
+        'switch it off in Windows Security, under App & browser control, and run this again.') -ForegroundColor Yellow
 }
 exit [int]$failed

@@ -11,9 +11,10 @@ from typing import Protocol
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
-from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.planning.workload import Workload
 from meshinfer.serving.caches.control import CacheReports
 from meshinfer.serving.detached.requests import DetachedRequests
 from meshinfer.serving.instances import Instance
@@ -292,10 +293,16 @@ class Backend(Protocol):
         """
         ...
 
-    async def previews(
-        self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
-    ) -> Preview:
-        """Plan all placements of a model. With `replaces`, plan them as replacements for its running instances."""
+    async def previews(self, place: Place, assumed: Sequence[Change] = ()) -> Preview:
+        """Plan all placements for a request, on the mesh with the `assumed` changes."""
+        ...
+
+    async def with_losses(self, preview: Preview, assumed: Sequence[Change]) -> Preview:
+        """Add what the loss of each node would mean for the best plan."""
+        ...
+
+    def absent_laptops(self) -> list[FurtherLaptop]:
+        """The nodes that are away or paused, as they were last seen, the latest first."""
         ...
 
     async def losses(self) -> MeshLosses:

@@ -18,9 +18,10 @@ from meshinfer.base.shared_work import SharedWork
 from meshinfer.models.found_descriptions import FoundDescription
 from meshinfer.models.progress import Progress
 from meshinfer.models.versions import is_superseded
+from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
-from meshinfer.planning.workload import Constraints, Workload
+from meshinfer.planning.workload import Workload
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.model_files.deletions import ModelDeletions
 from meshinfer.serving.model_files.files import ModelFiles
@@ -258,12 +259,17 @@ class ServingBackend:
     async def wait_until_current(self, model_id: ModelId) -> bool:
         return self._followed is not None and await self._followed.wait_until_current(model_id)
 
-    async def previews(
-        self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
-    ) -> Preview:
-        request = Place(model_id, workload, constraints, replaces=replaces)
-        preview = await self._serving.planner_client.eviction.preview(request)
-        return await with_losses(self._this_node, preview, self._waits.absences())
+    async def previews(self, place: Place, assumed: Sequence[Change] = ()) -> Preview:
+        request = Place(place.model_id, place.workload, place.constraints, replaces=place.replaces)
+        return await self._serving.planner_client.eviction.preview(request, assumed)
+
+    async def with_losses(self, preview: Preview, assumed: Sequence[Change]) -> Preview:
+        return await with_losses(self._this_node, preview, self._waits.absences(), assumed)
+
+    def absent_laptops(self) -> list[FurtherLaptop]:
+        absences = self._waits.absences()
+        latest_first = reversed((absences.long_gone | absences.absent).values())
+        return [FurtherLaptop.returning(each.card, each.links) for each in latest_first]
 
     async def losses(self) -> MeshLosses:
         return await losses_now(self._this_node, self._waits.absences())

@@ -415,6 +415,11 @@ def _similar(text: str, names: Iterable[str]) -> list[str]:
     return sorted((name for name in scores if scores[name] >= least), key=scores.__getitem__, reverse=True)[:3]
 
 
+def form_with_id(model_id: ModelId) -> ModelForm | None:
+    """The catalogue's form with this id, if it has one."""
+    return _FORM_BY_ID[model_id][1] if model_id in _FORM_BY_ID else None
+
+
 def not_in_mesh(model_id: ModelId, held: Iterable[ModelId]) -> UnknownModel:
     """The error for a model that no live node stores. It names the `held` models and says how to get the missing one."""
     names = sorted(set(held))

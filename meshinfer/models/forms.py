@@ -75,6 +75,8 @@ class ChosenForm:
     about: str
     note: str = ""
     """A note for the user on which form was chosen and why. Empty if the mesh already has that form."""
+    figures: str = ""
+    """The part of `note` that predicts the size, speed and context. A preview has its own figures."""
     fallback_id: ModelId | None = None
     """Id of the model's other form (MLX or GGUF), which is pulled if the hub refuses the chosen form."""
     needs_llama: tuple[NodeId, ...] = ()
@@ -295,7 +297,7 @@ def _chosen(
         gain=round(unasked.seconds / best.seconds, 2) if unasked else 0.0,
     )
     if not (is_compromise or best.installers):
-        return replace(chosen, note=_note(chosen, choice, topology))
+        return replace(chosen, note=_note(chosen, choice, topology), figures=_figures(chosen, topology))
     offer, taken = _offer(chosen, best, topology), _taken_unasked(chosen, best, unasked, topology)
     return replace(chosen, offer=offer, note=offer, unasked_id=taken and taken.form.model_id)
 
@@ -419,7 +421,7 @@ def is_unavailable(error: MeshinferError) -> bool:
 
 def fallback_note(error: MeshinferError, fallback_id: str) -> str:
     """A sentence for the user that explains why a pull falls back to the other form."""
-    return f"The other form, {fallback_id}, is taken instead: {error.what.removesuffix('.')}."
+    return f"Trying the other form, {fallback_id}, because {error.what.removesuffix('.')}."
 
 
 def error_of_both(first: MeshinferError, second: MeshinferError) -> MeshinferError:

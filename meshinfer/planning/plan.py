@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from typing import Annotated, Any, Literal
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.base.ids import ModelId, NodeId
@@ -16,6 +16,9 @@ from meshinfer.topology.card import Count
 from meshinfer.topology.devices import MAIN_POOL, PoolId
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import ChannelKind, Placement, Strategy
+
+if TYPE_CHECKING:
+    from meshinfer.planning.query import PlanQuery
 
 MAX_PLANS = 8
 """Number of plans that are returned as alternatives if nodes refuse a lease. If all of them fail, the topology is
@@ -280,6 +283,8 @@ class Preview:
     """The workload derived from recent requests, if the plans were made for it."""
     disk_failovers: tuple[Failover, ...] = ()
     """The chosen plan's predicted failovers after which experts would have to be read from disk."""
+    query: PlanQuery | None = field(default=None, compare=False, repr=False)
+    """What the planner was asked, with the memory of replaced and evicted models free. Set in previews for users."""
 
 
 def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:

@@ -166,7 +166,7 @@ def _search(query: PlanQuery) -> Preview:
     reasons = plan_texts.reasons(query.topology, query.card, plans, too_small, query.constraints, is_running=bool(kept))
     return Preview(
         tuple(replace(each, reason=reason) for each, reason in zip(plans, reasons, strict=True)),
-        (*too_small, *left_out, *_not_compared(problem, has_groups=bool(with_groups)))[:64],
+        (*too_small, *left_out, *_not_split(problem))[:64],
         () if query.workload.objective == "fit" else declined(pipelines[0][0] if pipelines else problem, plans[0]),
     )
 
@@ -364,7 +364,7 @@ def _without_plans(problem: Problem, left_out: Sequence[Refusal], too_small: Seq
         why = preview_texts.refusal("layers", preview_texts.layers_cannot_be(topology, card, constraints, why_whole))
     elif len(problem.bounds) == 2:
         alone = [seat for each in too_small for seat in each.memory]
-        why = preview_texts.cannot_be_cut(topology, card, alone, fitting_context(problem), why_whole)
+        why = preview_texts.cannot_be_cut(topology, card, problem.workload, alone, fitting_context(problem), why_whole)
     else:
         why = mesh_too_small(problem)
     # Append the advice on engines to the first refusal, because an error shows only that refusal.
@@ -374,15 +374,10 @@ def _without_plans(problem: Problem, left_out: Sequence[Refusal], too_small: Seq
     return with_advice(Preview((), (why, *left_out, *too_small)), advice, missing_extra=extra)
 
 
-def _not_compared(problem: Problem, *, has_groups: bool) -> Iterator[Refusal]:
-    """Why the plans include no tensor group, or no split."""
-    topology, card = problem.topology, problem.card
-    if not has_groups and problem.engines == MLX_ALONE:
-        why = preview_texts.unasked_groups(topology, card, problem.constraints, problem.workload, problem.nodes)
-        if why:
-            yield replace(preview_texts.refusal("tensor", why), strategy="tensor")
-    if len(topology.nodes) > 1 and (why := _why_whole(problem)):
-        yield preview_texts.refusal("cut", engine_texts.runs_whole(card, why))
+def _not_split(problem: Problem) -> Iterator[Refusal]:
+    """Why the plans include no split."""
+    if len(problem.topology.nodes) > 1 and (why := _why_whole(problem)):
+        yield preview_texts.refusal("cut", engine_texts.runs_whole(problem.card, why))
 
 
 def _why_whole(problem: Problem) -> str:

@@ -29,12 +29,15 @@ from meshinfer.planning.plan import Failover
 from meshinfer.serving.instances import Instance, can_stand_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.link import Link
 
 REMEMBERED_SECONDS = 12 * 3600.0
 """How long an absent node is remembered, so that error messages can mention it.
 
 If responses may wait longer than this for a node, their wait limit applies instead.
 """
+KNOWN_SECONDS = 30 * 24 * 3600.0
+"""How long the card of an absent node is kept, so that a plan can assume its return."""
 MOST_REMEMBERED = 256
 STAY_SECONDS = 60.0
 """A returned node counts as stable after this long. This must exceed the brief wake-ups of a closed Mac."""
@@ -94,6 +97,8 @@ class Absence:
     """Absence time carried over from before `since`, if the node returned only briefly in between."""
     stalls: bool = False
     """Whether the node runs, but its connections to this node stall (`mesh.stalls`)."""
+    links: tuple[Link, ...] = ()
+    """The node's links in both directions when it fell silent."""
 
     @property
     def follows_brief_return(self) -> bool:
@@ -196,6 +201,9 @@ class Absences:
         """The cards of the nodes that were in the view at the last update."""
         self.absent: dict[NodeId, Absence] = {}
         """The absent nodes, in the order in which they were lost."""
+        self.long_gone: dict[NodeId, Absence] = {}
+        """The nodes that have been away for too long to be in `absent`."""
+        self._links: tuple[Link, ...] = ()
         self.arrived_at: dict[NodeId, float] = {}
         """When each live node entered the view."""
         self.returned_at = -float("inf")
@@ -237,14 +245,18 @@ class Absences:
             elif node in self.absent:
                 self.absent[node] = replace(self.absent[node], card=card, has_ended=has_ended)
             else:
-                self.absent[node] = self.if_lost(card, now, time_of_day, has_ended=has_ended)
+                links = tuple(each for each in self._links if node in (each.source, each.target))
+                self.absent[node] = replace(self.if_lost(card, now, time_of_day, has_ended=has_ended), links=links)
             if node not in live:
                 del self.arrived_at[node]
                 self._returns.pop(node, None)
         refuted = {node for node, card in live.items() if card.incarnation > self._cards.get(node, card).incarnation}
         self._note_stalls(was_absent, refuted, now)
-        self._cards = live
-        recent = [(node, each) for node, each in self.absent.items() if now < each.since + self._remembered_seconds]
+        self._cards, self._links = live, topology.links
+        old = {node: each for node, each in self.absent.items() if now >= each.since + self._remembered_seconds}
+        gone = [*(self.long_gone | old).items()][-MOST_REMEMBERED:]
+        self.long_gone = {node: each for node, each in gone if node not in live and now < each.since + KNOWN_SECONDS}
+        recent = [(node, each) for node, each in self.absent.items() if node not in old]
         self.absent = dict(recent[-MOST_REMEMBERED:])
         stalling = self.stalling() if recent else ()
         for node, each in self.absent.items():

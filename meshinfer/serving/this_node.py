@@ -206,12 +206,14 @@ class ThisNode:
         leads = placement.leads
         return self.blocked_paths.blocked(trio.current_time()) & {leads[0].node_id, leads[-1].node_id}
 
-    async def card_for_plan(self, model_id: ModelId) -> tuple[ModelCard, FoundOnHub | None]:
+    async def card_for_plan(self, model_id: ModelId, *, estimates: bool = True) -> tuple[ModelCard, FoundOnHub | None]:
         """Find a model's card in the mesh, another program's store or the hub. Also returns the hub lookup, if any.
+
+        With `estimates`, the catalogue's card stands in if the hub cannot be reached. It suits only previews.
 
         Raises:
             UnknownModel: no source has the model. BadInput, CorruptModel: it can be pulled, but cannot run.
-            PeerLost: the nodes that hold it do not answer.
+            PeerLost: the nodes that hold it, or the hub, do not answer.
         """
         try:
             return (await self.model_cards.get(model_id)).card, None
@@ -228,9 +230,10 @@ class ThisNode:
             if self.hub_models is None or "/" not in model_id:
                 raise
             try:
-                found = await self.hub_models.get(model_id)
+                found = await (self.hub_models.get_or_estimate if estimates else self.hub_models.get)(model_id)
             except (PeerLost, DeadlineExceeded) as lost:
-                raise UnknownModel(f"{unknown.what}, and {lost.what}", do=unknown.do) from lost
+                do = "connect a laptop to the internet, or start one that has the model"
+                raise PeerLost(f"{unknown.what}, and {lost.what}", do=do) from lost
             return found.model.card, found
 
     async def with_draft(self, card: ModelCard, draft: str) -> ModelCard:

@@ -67,6 +67,15 @@ def has_symbol_interposition() -> bool:
     return is_linux()
 
 
+def has_smart_app_control() -> bool:
+    """Whether Windows blocks unsigned programs that Microsoft does not know."""
+    if sys.platform == "win32":
+        from meshinfer.system.windows import host
+
+        return host.has_smart_app_control()
+    return False
+
+
 def display_vendors() -> frozenset[int] | None:
     """Return the PCI vendor ids of the display controllers, or None if unknown. On Linux, no GPU driver is needed."""
     if sys.platform == "win32":

@@ -16,6 +16,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import os
+import platform
 import re
 import subprocess
 import sys
@@ -34,6 +35,21 @@ _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH"
 _UV_ENTRY = re.compile(r"^uv==(\S+).*(\n +--hash.*)*", re.MULTILINE)
 _UNAVAILABLE = re.compile(r"No matching distribution|ResolutionImpossible")
 """pip's errors for a version that it cannot get."""
+
+
+def macos_for_wheels() -> int:
+    """The release of macOS whose wheels run on this Mac.
+
+    MLX's wheel for 26 needs 26.2, which its tag cannot say. The kernel's version decides, because a Python with an old
+    SDK may take macOS 26 for 16.
+    """
+    darwin = tuple(map(int, platform.release().split(".")[:2]))
+    return darwin[0] + 1 if darwin >= (25, 2) else min(darwin[0] - 9, 15)
+
+
+def needs_macos_update() -> bool:
+    """Whether this is macOS 26.0 or 26.1, on which the wheel that MLX tags for it does not work."""
+    return sys.platform == "darwin" and platform.release().startswith(("25.0.", "25.1."))
 
 
 def install(project: list[str], lock: Path) -> bool:
@@ -85,8 +101,11 @@ def _with_uv(project: list[str], lock: Path, options: Any) -> bool:
     shared += [f"--constraints={each}" for each in options.constraints]
     # Omit --require-hashes, which would make uv reject version ranges in the constraints. uv still verifies the lock
     # file's hashes.
-    steps = (["--requirement", str(lock)], ["--reinstall-package", "meshinfer", *project])
-    variables = _uv_variables(options)
+    locked, variables = ["--requirement", str(lock)], _uv_variables(options)
+    if needs_macos_update():
+        locked += ["--python-platform=aarch64-apple-darwin", "--reinstall-package=mlx", "--reinstall-package=mlx-metal"]
+        variables["MACOSX_DEPLOYMENT_TARGET"] = f"{macos_for_wheels()}.0"
+    steps = (locked, ["--reinstall-package", "meshinfer", *project])
     return all(subprocess.call([*_UV, "--no-deps", *shared, *step], env=variables, stdout=2) == 0 for step in steps)
 
 

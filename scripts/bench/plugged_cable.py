@@ -4,13 +4,20 @@
 
 Each mesh has two agents on an emulated Wi-Fi with a round trip of 16 ms, which share SmolLM2-135M. The meshes take turns,
 so that a change in the machine's load affects both.
+
+It also compares the gain of the cable with what `meshinfer plan --assume cable` predicted on Wi-Fi. The goal is an error
+of at most 25 %.
 """
 
 from __future__ import annotations
 
 import argparse
 import time
+from collections.abc import Sequence
 from functools import partial
+from statistics import median
+
+import httpx
 
 from meshinfer.base.units import MIB
 from meshinfer.testing.guarantees import ObservedAnswer
@@ -23,6 +30,8 @@ from tests.tools.small_model import small_model_store
 RADIO = Radio(rtt_seconds=0.016)
 MEMORY_BYTES = 180 * MIB
 TOKENS = 64
+PROMPT_TOKENS = 280
+"""About the length of the prompt in `measure`, with the chat template."""
 
 
 class CabledLaptops(WifiLaptops):
@@ -45,6 +54,23 @@ def measure(group: AgentGroup[WifiLaptops] | AgentGroup[CabledLaptops], number: 
     return answer.times[0] - began, (TOKENS - 1) / (answer.times[-1] - answer.times[0])
 
 
+def predicted_gain(group: AgentGroup[WifiLaptops]) -> float:
+    """How many times as fast a request like that of `measure` would be with a cable."""
+    query = {
+        "model_id": MODEL,
+        "assume": "cable",
+        "replace": True,
+        "prompt_tokens": PROMPT_TOKENS,
+        "output_tokens": TOKENS,
+    }
+    reply = httpx.get(f"{group.agents['n0'].url}/instance/previews", params=query, timeout=120, trust_env=False)
+    return reply.raise_for_status().json()["assumed"]["gain"]
+
+
+def request_seconds(runs: Sequence[tuple[float, float]]) -> float:
+    return median(first + (TOKENS - 1) / rate for first, rate in runs)
+
+
 def main() -> None:
     """Print a row for each mesh, and the ratio of their rates within a round."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -53,7 +79,8 @@ def main() -> None:
     given, store = parser.parse_args(), small_model_store()
     with agent_group(partial(WifiLaptops, radio=RADIO), store, 2, MEMORY_BYTES) as later:
         measure(later, 0)  # loads the model
-        wifi = [measure(later, 1 + each) for each in range(min(3, given.rounds))]
+        wifi = [measure(later, 1 + each) for each in range(min(5, given.rounds))]
+        predicted = predicted_gain(later)
         later.machines.plug_cable("n0", "n1")
         due = time.monotonic() + given.wait
         with agent_group(partial(CabledLaptops, radio=RADIO), store, 2, MEMORY_BYTES) as first:
@@ -67,6 +94,9 @@ def main() -> None:
         row(title, spread((seconds for seconds, _ in runs), 2), spread(rate for _, rate in runs))
     prefill, decode = (other[0] / one[0] for one, other in pairs), (one[1] / other[1] for one, other in pairs)
     row("ratio of the rates", spread(prefill, 2), spread(decode, 2))
+    gain = request_seconds(wifi) / request_seconds(plugged)
+    header("gain of the cable", "predicted", "measured", "error")
+    row("a whole request", f"{predicted:.2f}", f"{gain:.2f}", f"{predicted / gain - 1:+.0%}")
 
 
 if __name__ == "__main__":

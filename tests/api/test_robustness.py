@@ -115,7 +115,7 @@ class BuggyBackend(FakeBackend):
         await super()._speak(request, script, events)
         raise ZeroDivisionError
 
-    async def previews(self, *args: Any) -> Any:
+    async def previews(self, *args: Any, **more: Any) -> Any:
         raise ZeroDivisionError
 
 

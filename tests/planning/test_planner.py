@@ -14,7 +14,7 @@ from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.costs.measured import UNMEASURED_DISK
 from meshinfer.planning.model_card import TensorBytes
-from meshinfer.planning.plan import Plan, Preview, Refusal
+from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.workload import Constraints, Workload
@@ -138,9 +138,10 @@ def test_plans_are_valid_manual_placements(topology, card, workload):
 
 @settings(max_examples=examples(40))
 @given(topologies(), models(), workloads, st.booleans())
-def test_previews_survive_encoding(topology, card, workload, may_fetch):
+def test_plans_and_refusals_survive_encoding(topology, card, workload, may_fetch):
     preview = plan(topology, card, workload, ANYTHING, may_fetch=may_fetch)
-    assert decode(Preview, encode(preview)) == preview
+    for each in (*preview.plans, *preview.refusals):
+        assert decode(type(each), encode(each)) == each
 
 
 # --- one node -----------------------------------------------------------------------------------
@@ -296,7 +297,7 @@ def test_context_and_concurrency_need_memory():
     assert len(two.plans[0].memory) == 2
     many = plan(topology, card, Workload(context_tokens=4096, concurrency=8), ANYTHING)
     assert many.plans == ()
-    assert "for 8 × 4096 tokens" in many.refusals[0].explanation
+    assert "for 8 contexts of 4,096 tokens" in many.refusals[0].explanation
 
 
 # --- eligible nodes -----------------------------------------------------------------------------
@@ -399,7 +400,7 @@ def test_refusal_of_a_too_small_mesh_has_numbers_and_advice():
         "phantom/model needs ",
         "weights 800 MiB",
         "cache 132 MiB",  # with half a block of 256 tokens above each context
-        "for 2 × 4096 tokens",
+        "for 2 contexts of 4,096 tokens",
         "the mesh has 400 MiB free: alpha 300 MiB, beta 100 MiB",
         "Every node that takes part needs memory for a runner of its own (",
         "Free memory, lower --context or --concurrency, or add a laptop",

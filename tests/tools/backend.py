@@ -32,6 +32,7 @@ from meshinfer.caches.privacy import CachePrivacy
 from meshinfer.caches.store import BlockStore
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.progress import Progress
+from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
@@ -313,11 +314,17 @@ class FakeBackend:
 
     # --- placing --------------------------------------------------------------------------------
 
-    async def previews(
-        self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
-    ) -> Preview:
+    async def with_losses(self, preview: Preview, assumed: Sequence[Change]) -> Preview:
+        del assumed
+        return preview
+
+    def absent_laptops(self) -> list[FurtherLaptop]:
+        return []
+
+    async def previews(self, place: Place, assumed: Sequence[Change] = ()) -> Preview:
         """One candidate per number of nodes, fewest nodes first."""
-        del replaces  # it has one instance at most, whose memory is not counted
+        del assumed
+        model_id, workload, constraints = place.model_id, place.workload, place.constraints
         card = await self.model_card(model_id)
         allowed = [
             node
@@ -347,7 +354,7 @@ class FakeBackend:
     async def place(self, place: Place) -> Instance:
         placement = place.placement
         if placement is None:
-            preview = await self.previews(place.model_id, place.workload, place.constraints)
+            preview = await self.previews(place)
             if not preview.plans:
                 why = "; ".join(refusal.explanation for refusal in preview.refusals)
                 raise NoRoom(f"{place.model_id} has no place: {why}", do="free memory or add a node")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Preview
+from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.link import Link
@@ -27,7 +27,7 @@ KINDS = sorted(
         for _, kind in inspect.getmembers(module, inspect.isclass)
         if hasattr(kind, "__dataclass_fields__")
     }
-    | {Preview, ModelCard, NodeCard},
+    | {Plan, Refusal, ModelCard, NodeCard},
     key=lambda kind: kind.__name__,
 )
 

@@ -48,6 +48,7 @@ def instance_to_json(instance: Instance, topology: Topology = NO_NODES) -> dict[
         "progress": instance.progress,
         **({"seconds_left": instance.seconds_left} if instance.seconds_left else {}),
         **({"from_disk": True} if instance.placement.stands_in_for else {}),
+        **({"chosen_by_user": True} if instance.placement.is_fixed else {}),
         **({"reduced": reduced} if (reduced := reductions(instance.placement)) else {}),
         "error": instance.error,
         **(_error_fields(instance) if instance.error else {}),

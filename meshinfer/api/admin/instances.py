@@ -24,7 +24,6 @@ from meshinfer.api.admin.place_options import (
     PreviewQuery,
     WithPlacement,
     parse_download_rate,
-    parse_options,
     query_to_object,
     workload_of,
 )
@@ -52,11 +51,13 @@ from meshinfer.api.admin.schemas import (
     TopologyAnswer,
 )
 from meshinfer.api.admin.unloading import batches_needing, waiting_requests
+from meshinfer.api.admin.what_if import WhatIf, compared
 from meshinfer.api.backend import Backend, MemberEntry
 from meshinfer.api.errors import BadParameter, headers_of, openai_body
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.response import ProgressLines, json_made_in_thread
 from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.http.validation import validated
 from meshinfer.api.naming.model_lookup import model_with_id
 from meshinfer.api.naming.models import entry_to_json, facts_in_time
 from meshinfer.api.security.client_keys import client_key_id
@@ -66,11 +67,13 @@ from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import alias_of
 from meshinfer.planning.capacity.pool_sizes import context_limit
+from meshinfer.planning.changes import FurtherLaptop, with_changes
 from meshinfer.planning.files.downloads import load_seconds
 from meshinfer.planning.files.model_form import GGUF_FORM
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.plan import Plan
 from meshinfer.planning.reports.slow_nodes import remarks
+from meshinfer.planning.reports.tensor_verdict import tensor_verdict
 from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.instances import Instance, is_extra_among, unknown_instance
@@ -168,13 +171,18 @@ class ControlApi(Endpoints):
     @route("GET", "/instance/previews", answer=PreviewsAnswer, query=PreviewQuery)
     async def _previews(self, request: Request) -> Response:
         """Every placement of a model with its prediction, and every refusal."""
-        query = query_to_object(request.query_params)
-        stated_rate = parse_download_rate(query.pop("download_rate", None))
-        options = await self._parser.with_form(parse_options(query))
-        places = await self._parser.places_for(options, self._backend.card_for_plan)
-        place, preview = await preview_first(places, self._preview_of)
-        model_id, topology = place.model_id, self._backend.topology()
-        for plan in preview.plans:
+        options = validated(PreviewQuery, query_to_object(request.query_params))
+        stated_rate = parse_download_rate(options.download_rate)
+        places = await self._parser.places_for(await self._parser.with_form(options), self._backend.card_for_plan)
+        what_if = WhatIf(self._backend, places)
+        changes = await what_if.parse(options.assume) if options.assume else ()
+        now = await what_if.outcome()
+        outcome = await what_if.outcome(changes) if changes else now
+        advice = await what_if.advice(outcome) if options.advise else None
+        place, preview = outcome.place, await self._backend.with_losses(outcome.preview, changes)
+        model_id, topology = place.model_id, with_changes(self._backend.topology(), changes)
+        further = (each.card for each in (*self._backend.absent_laptops(), *changes) if isinstance(each, FurtherLaptop))
+        for plan in () if changes else preview.plans:
             self._shown[plan.placement.placement_id] = plan.placement
             self._shown.move_to_end(plan.placement.placement_id)
         while len(self._shown) > MOST_SHOWN:
@@ -193,6 +201,10 @@ class ControlApi(Endpoints):
                 "workload": "requested" if place.workload.has_chosen_sizes else source,
                 "shared_prefill": card and self._shared_prefill(place, preview.plans[0], card, topology),
                 "remarks": _remarks_to_json(topology, card, preview.plans[0].placement) if card else [],
+                "tensor_parallelism": preview.query and tensor_verdict(preview.query, preview),
+                "assumed": compared(now, outcome) if changes else None,
+                "advice": advice,
+                "further_nodes": {each.node_id: each.name for each in further},
             }
         )
 
@@ -307,7 +319,7 @@ class ControlApi(Endpoints):
         raise unknown_instance(named)
 
     async def _first_that_fits(self, places: list[Place]) -> Place:
-        return (await preview_first(places, self._preview_of))[0] if places[1:] else places[0]
+        return (await preview_first(places, self._backend.previews))[0] if places[1:] else places[0]
 
     @route("DELETE", "/instance/{instance_id}", answer=DeletedInstance)
     async def _delete(self, request: Request) -> Response:
@@ -337,13 +349,10 @@ class ControlApi(Endpoints):
         batches, waiting = await batches_needing(self._backend, model_id), waiting_requests(self._backend, model_id)
         return {**({"needed_by": batches} if batches else {}), **({"warning": str(waiting)} if waiting else {})}
 
-    async def _preview_of(self, place: Place) -> Preview:
-        return await self._backend.previews(place.model_id, place.workload, place.constraints, replaces=place.replaces)
-
     async def _refusals(self, place: Place) -> list[dict[str, Any]]:
         """The planner's refusals for this model; empty if they are not available."""
         try:
-            preview = await self._preview_of(place)
+            preview = await self._backend.previews(place)
         except MeshinferError:  # these refusals are only additional information
             return []
         return [refusal_to_json(place.model_id, refusal) for refusal in preview.refusals]

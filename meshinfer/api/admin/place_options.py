@@ -96,6 +96,10 @@ class PlaceOptions(BaseModel):
 class PreviewQuery(PlaceOptions):
     download_rate: str | None = None
     """The rate to assume when predicting the download time, such as `50MB/s`."""
+    assume: list[str] = []
+    """Plan as if the mesh had changed: `cable`, `cable=ada,ben`, `memory=ada+8GiB`, `laptop=16GiB` or `laptop=ben`."""
+    advise: bool = False
+    """Also search for the change that would help most. That takes about three times as long as the preview."""
 
 
 class WithPlacement(TypedDict):
@@ -288,6 +292,8 @@ def query_to_object(query: QueryParams) -> dict[str, Any]:
         given = query.getlist(name)
         if name in ("nodes", "exclude", "layers", "memory_limits"):
             value[name] = [part for text in given for part in text.split(",") if part]
+        elif name == "assume":
+            value[name] = given
         elif len(given) > 1:
             raise BadParameter(name, f"'{name}' is given {len(given)} times", expected="once")
         else:

@@ -133,6 +133,8 @@ class DownloadAnswer(TypedDict):
     bytes_per_second: float
     rate_is: Literal["stated", "measured", "assumed"]
     seconds: float
+    is_offline: NotRequired[bool]
+    """No laptop reaches the hub, so the plans are estimates from the catalogue."""
 
 
 class PreviewAnswer(TypedDict):
@@ -164,3 +166,12 @@ class DeclinedNode(TypedDict):
 
     node_id: str
     explanation: str
+
+
+class WhatIfAnswer(TypedDict):
+    """The effect of changes to the mesh. `assume` has them as values of that parameter; it is empty if none would help."""
+
+    assume: list[str]
+    text: str
+    gain: NotRequired[float]
+    """How many times as fast a typical request becomes. Absent unless the model fits both before and after."""

@@ -15,6 +15,7 @@ from meshinfer.api.admin.plan_schemas import (
     PlacementAnswer,
     PreviewAnswer,
     RemarkAnswer,
+    WhatIfAnswer,
 )
 from meshinfer.api.backend import ModelEntry, RunnerEntry
 from meshinfer.api.errors import OpenAiDetails
@@ -74,6 +75,8 @@ class InstanceAnswer(TypedDict):
     progress: float
     seconds_left: NotRequired[int]
     from_disk: NotRequired[bool]
+    chosen_by_user: NotRequired[bool]
+    """A user chose the nodes, layers, strategy or objective, so the model is not moved for speed."""
     reduced: NotRequired[dict[str, str]]
     error: str
     error_code: NotRequired[str]
@@ -264,6 +267,11 @@ class PreviewsAnswer(TypedDict):
     load_seconds: NotRequired[float | None]
     shared_prefill: NotRequired[SharedPrefillPreview | None]
     remarks: NotRequired[list[RemarkAnswer]]
+    tensor_parallelism: NotRequired[str | None]
+    assumed: NotRequired[WhatIfAnswer | None]
+    advice: NotRequired[WhatIfAnswer | None]
+    further_nodes: NotRequired[dict[str, str]]
+    """The names of the laptops that are away or assumed, by id."""
 
 
 class RemarksAnswer(TypedDict):

@@ -5,16 +5,18 @@ import { call } from "./api.js";
 import { bytes, count, listed, seconds, shortModel, speed } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { Engines, Layers, Pool } from "./layers.js";
-import { nodeName, useLive } from "./live.js";
+import { nameFurtherNodes, nodeName, useLive } from "./live.js";
 import { ADD_NODE, Problem, useAction } from "./problem.js";
+import { Advice, Assume } from "./what_if.js";
 
 const CONTEXTS = [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536, 131072];
 
 const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value));
 
-/** Request the possible placements and the refusals for these load options. */
-function preview(options, signal) {
-  return call("GET", `instance/previews?${new URLSearchParams({ ...options, replace: true })}`, undefined, signal);
+/** Request the possible placements and the refusals for these load options, with the `assumed` changes. */
+function preview(options, assumed, signal) {
+  const query = new URLSearchParams([...Object.entries({ ...options, replace: true }), ...assumed.map((one) => ["assume", one])]);
+  return call("GET", `instance/previews?${query}`, undefined, signal);
 }
 
 /** Previews how a model would be placed. `canLoad`, set if the mesh has the model's files, adds a Load button. */
@@ -22,18 +24,24 @@ export function Fit({ model, onDone, canLoad = true }) {
   const [context, setContext] = useState(""); // empty means that the context grows with the conversation
   const [engine, setEngine] = useState(""); // empty: the planner chooses
   const [onDisk, setOnDisk] = useState(Boolean(model.from_disk));
-  const hasLlama = Object.values(useLive().nodes).some((node) => node.engines?.includes("llama"));
+  const [assumed, setAssumed] = useState([]);
+  const [advice, setAdvice] = useState(null);
+  const { nodes } = useLive();
+  const hasLlama = Object.values(nodes).some((node) => node.engines?.includes("llama"));
   const [answer, setAnswer] = useState({});
   const [chosen, setChosen] = useState(0);
   const [attempt, setAttempt] = useState(0);
   const { run, busy, failure } = useAction();
 
   const options = given({ model_id: model.model_id, context: Number(context), engine, experts_on_disk: onDisk });
-  const optionsKey = JSON.stringify(options);
+  const optionsKey = JSON.stringify([options, assumed]);
   useEffect(() => {
     const asking = new AbortController();
-    preview(options, asking.signal).then(
-      (found) => (setAnswer({ ...found, optionsKey }), setChosen(0)),
+    // The advice takes longer than the plan, so it follows. If it fails, the plan is still right.
+    const advise = () => preview({ ...options, advise: true }, assumed, asking.signal).then((found) => setAdvice(found.advice), () => {});
+    setAdvice(null);
+    preview(options, assumed, asking.signal).then(
+      (found) => (nameFurtherNodes(found.further_nodes), setAnswer({ ...found, optionsKey }), setChosen(0), advise()),
       (error) => error.name !== "AbortError" && setAnswer({ error }),
     );
     return () => asking.abort();
@@ -47,6 +55,7 @@ export function Fit({ model, onDone, canLoad = true }) {
   // explicit placement fixes it to its nodes.
   const wanted = () => (chosen > 0 ? { placement: plan.placement } : options);
   const load = () => run(() => call("POST", "instance", { ...wanted(), replace: true, remember: true }).then(onDone));
+  const away = Object.entries(answer.further_nodes ?? {}).filter(([id]) => !id.startsWith("assumed-")).map(([, name]) => name);
   const automatic = { label: "Choose automatically", act: () => setContext("") };
   const result = () => {
     if (answer.error) {
@@ -80,16 +89,20 @@ export function Fit({ model, onDone, canLoad = true }) {
         Leave some experts on the disk
       </label>`}
       ${plans.length > 1 && html`<${Places} plans=${plans} chosen=${chosen} onChange=${setChosen} name=${model.model_id} />`}
+      <${Assume} assumed=${assumed} away=${away} onChange=${setAssumed} />
     </div>
     <div class="fit-result">
+      ${answer.assumed && html`<p role="status"><b>${said(answer.assumed.text)}</b></p>`}
       ${result()}
       ${plan && plan === plans[0] && answer.shared_prefill && html`<${SharedPrefill} ...${answer.shared_prefill} />`}
       ${plan && answer.evicts?.length > 0 && html`<p class="hint">This unloads ${listed(answer.evicts.map(shortModel))}.</p>`}
+      ${Object.keys(nodes).length > 1 && answer.tensor_parallelism && html`<p class="hint">Tensor parallelism: ${answer.tensor_parallelism}.</p>`}
+      ${advice && html`<${Advice} advice=${advice} onAssume=${setAssumed} />`}
       ${answer.download && html`<${Download} download=${answer.download} />`}
       <${Problem} ...${failure} model=${model.model_id} />
     </div>
     <div class="row">
-      ${canLoad && html`<button type="button" class="primary" disabled=${!plan || !isCurrent || busy} onClick=${load}>${busy ? "Loading …" : "Load"}</button>`}
+      ${canLoad && html`<button type="button" class="primary" disabled=${!plan || !isCurrent || assumed.length > 0 || busy} onClick=${load}>${busy ? "Loading …" : "Load"}</button>`}
       <button type="button" onClick=${onDone}>Close</button>
     </div>
   </div>`;
@@ -123,7 +136,8 @@ function how({ sharding, instance_meta: channel, seats }) {
   return `${shared}${engine}${channel === "Libp2p" ? "" : ", not encrypted"}`;
 }
 
-function Download({ download: { file_bytes: size, seconds: time, bytes_per_second: rate, rate_is: source } }) {
+function Download({ download: { file_bytes: size, seconds: time, bytes_per_second: rate, rate_is: source, is_offline: isOffline } }) {
+  if (isOffline) return html`<p>The download of about ${bytes(size)} needs the internet. This plan is an estimate.</p>`;
   return html`<p>The download has ${bytes(size)} and takes about ${seconds(time)}${source === "assumed" && ` at ${bytes(rate)}/s`}.</p>`;
 }
 

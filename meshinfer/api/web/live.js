@@ -127,8 +127,15 @@ async function askFound(signal) {
   if (found) publish({ found: Object.fromEntries(found.map(({ root, meshinfer }) => [root, { model_id: root, program: meshinfer.program }])) });
 }
 
+const furtherNames = {};
+
+/** Remember the names, by id, of laptops that a preview knows but the live mesh lacks. */
+export function nameFurtherNodes(names) {
+  Object.assign(furtherNames, names);
+}
+
 export function nodeName(id) {
-  return seen.get(id)?.name || state.members[id]?.name || `…${id.slice(-6)}`;
+  return seen.get(id)?.name || state.members[id]?.name || furtherNames[id] || `…${id.slice(-6)}`;
 }
 
 /** The CSS class for a node's colour. It is the same in every panel, and does not change when other nodes leave. */

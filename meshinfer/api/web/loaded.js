@@ -78,6 +78,7 @@ function Instance({ instance }) {
       <div><dt>Running ${instance.placement.embedder ? "batches" : "requests"}</dt><dd>${sessions}</dd></div>
       <${Engines} seats=${instance.seats} texts=${instance.seats.map((seat) => seat.runs_on)} />
     </dl>
+    ${instance.chosen_by_user && html`<p class="hint">Placed as you chose, so it does not move for speed.</p>`}
     <${Why} instance=${instance} />
     ${instance.error && tone === "bad" && html`<${Problem} error=${{ message: instance.error }} sentence=${`${shortModel(model)} has stopped${instance.error_reason === "memory" ? " for lack of memory" : ""}.`} fix=${reload} role=${null} />`}
     <${Problem} ...${unloading.failure ?? loading.failure} model=${model} />

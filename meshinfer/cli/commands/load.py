@@ -74,7 +74,7 @@ def load(
     nodes: NodesOption = None,
     layers: LayersOption = None,
 ) -> None:
-    """Load a model now, and again after each restart of the agent, until `meshinfer unload`."""
+    """Load a model now, and again after each restart of the agent, until `meshinfer stop`."""
     options = context, concurrency, strategy, channel, activations, draft, kv_cache, engine, experts_on_disk or None
     if placement is not None and (nodes or layers or any(each is not None for each in options)):
         raise BadInput(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 from rich.console import Group, RenderableType
@@ -46,6 +46,7 @@ from meshinfer.cli.output.mesh_texts import (
 )
 from meshinfer.cli.output.progress import waiting_text
 from meshinfer.cli.output.terminal import Paragraph, Table, err, out, print_json, printable, with_home
+from meshinfer.system.terminal import command_line
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.plan_schemas import (
@@ -65,6 +66,15 @@ _NO_SNAPSHOTS = "No memory is left for snapshots: near this context, a next turn
 
 def plan(
     model: ModelArgument,
+    assume: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--assume",
+            metavar="CHANGE",
+            help="Plan as if you had changed something: `cable`, `cable=ada,ben`, `memory=ada+8GiB`, `laptop=16GiB` "
+            "(a new one that offers so much), or `laptop=ben` (one that is away). May be repeated.",
+        ),
+    ] = None,
     context: ContextOption = None,
     concurrency: ConcurrencyOption = None,
     nodes: NodesOption = None,
@@ -130,7 +140,7 @@ def plan(
     engine: EngineOption = None,
     experts_on_disk: ExpertsOnDiskOption = False,
 ) -> None:
-    """Show where a model would be placed, and how fast it would run there. Changes nothing.
+    """Show whether a model fits, how fast it would run, and what would help. Changes nothing.
 
     A model of the hub that no node has yet is planned from its config and the headers of its files.
     """
@@ -148,7 +158,8 @@ def plan(
     loaded = get(url, api_key, "/instance")
     running = loaded["instances"]
     if waiting := waiting_text(model, loaded.get("waiting_for", ())):
-        err.print(Text(f"{model} is {waiting}. This plan uses only the other laptops.", style="yellow"), soft_wrap=True)
+        rest = "" if assume else " This plan uses only the other laptops."
+        err.print(Text(f"{model} is {waiting}.{rest}", style="yellow"), soft_wrap=True)
         running = [each for each in running if each["model_id"] != model]
     params = given(
         # Plan to replace a running instance, as `meshinfer load` would.
@@ -168,6 +179,8 @@ def plan(
         nodes=nodes and [find_node(text, topology) for text in nodes],
         exclude=exclude and [find_node(text, topology, may_be_away=True) for text in exclude],
         download_rate=download_rate,
+        assume=assume,
+        advise=as_json or None,  # a person sees the plan first, and the advice when it is found
         **engine_fields(engine, experts_on_disk),
     )
 
@@ -177,7 +190,7 @@ def plan(
         asked = {"model_id": model_id, **params}
         with err.status(f"planning {printable(model_id)} …"):  # planning a hub model takes seconds
             answer = get(url, api_key, "/instance/previews", asked)
-            if _lacks_memory(answer) and not (as_json or verbose or context or concurrency):
+            if _lacks_memory(answer) and not (as_json or verbose or context or concurrency or assume):
                 # Plan again with the shortest context, so that the memory shown matches the error of a refused request.
                 least = get(url, api_key, "/instance/previews", asked | {"context": CONTEXT_STEP, "concurrency": 1})
                 return least if _lacks_memory(least) else answer
@@ -185,12 +198,19 @@ def plan(
 
     is_repository = "/" in typed and not (split_tag(model)[1] or experts_on_disk)
     if model not in held and (alias := open_alias(typed, model) or (model if is_repository else "")):
-        answer = with_form(alias, preview, url, api_key, home, wanted=form_for(engine), experts_on_disk=experts_on_disk)
+        answer = with_form(
+            alias, preview, url, api_key, home, wanted=form_for(engine), experts_on_disk=experts_on_disk, predicts=True
+        )
     else:
         answer = preview(model)
     if as_json:
         print_json(answer)
     else:
+        further = {node_id: {"name": name} for node_id, name in answer.get("further_nodes", {}).items()}
+        has_several = len(topology) > 1 or bool(assume)
+        topology = cast("Nodes", further | topology)  # only their names are read
+        if assumed := answer.get("assumed"):
+            out.print(Paragraph(assumed["text"], "bold"), "", sep="\n", crop=False)
         helpers = shared["helper_ids"] if (shared := answer.get("shared_prefill")) else ()
         shown = previews(
             answer["previews"],
@@ -204,17 +224,30 @@ def plan(
             verbose=verbose,
         )
         out.print(shown, crop=False)
+        if (has_several or verbose) and (verdict := answer.get("tensor_parallelism")):
+            out.print("", Paragraph(f"Tensor parallelism: {verdict}."), sep="\n", crop=False)
         if slow := remark_lines([each for each in answer.get("remarks", ()) if each["is_slow"]]):
             lines = (Paragraph(with_home(line, home)) for line in slow)
             out.print("", Text("Slow nodes", style="bold"), *lines, sep="\n", crop=False)
         if evicted := answer.get("evicts"):
             out.print("", Paragraph(f"Unloaded to make room: {', '.join(evicted)} (idle)"), crop=False)
-        if len(topology) > 1 and (lines := _loss_lines(answer, topology, verbose=verbose)):
+        if has_several and (lines := _loss_lines(answer, topology, verbose=verbose)):
             out.print(loss_section(lines), crop=False)
         if explain:
             out.print(explanation(answer["previews"], topology), crop=False)
+        _advise(url, api_key, params | {"model_id": answer["previews"][0].get("model_id", model)})
     if all(preview["error"] is not None for preview in answer["previews"]):
         raise typer.Exit(1)
+
+
+def _advise(url: str, api_key: str, asked: dict[str, Any]) -> None:
+    """Print the change that would help most, with the options that show its plan."""
+    with err.status("looking for what would help …"):
+        advice = get(url, api_key, "/instance/previews", asked | {"advise": True}).get("advice")
+    if advice:
+        out.print("", Text("What would help", style="bold"), Paragraph(advice["text"]), sep="\n", crop=False)
+        if options := [word for each in advice["assume"] for word in ("--assume", each)]:
+            out.print(Text(printable(f"For that plan: {command_line(*options)}"), "dim"), soft_wrap=True)
 
 
 def _lacks_memory(answer: PreviewsAnswer) -> bool:
@@ -300,6 +333,8 @@ def _chosen(preview: PreviewAnswer, nodes: Nodes, *, verbose: bool) -> list[Rend
         parts += map(Paragraph, () if is_embedder(preview) else other_formats(preview, nodes))
     else:
         parts += ["", _needs_table(preview, nodes), ""]
+        if (placement := preview.get("placement")) and "concurrency" in placement and not is_embedder(preview):
+            parts.append(Paragraph(f"Context: this memory holds {cache_tokens(placement):,} tokens"))
     if on_disk := preview.get("on_disk"):
         parts.append(Paragraph(on_disk, "yellow"))
     if _lacks_snapshots(preview):
@@ -356,7 +391,10 @@ def _lacks_snapshots(preview: PreviewAnswer) -> bool:
 def downloads(download: DownloadAnswer | None, fetches: Sequence[FetchAnswer], nodes: Nodes) -> list[str]:
     """Lines that describe the download from the hub and the subsequent transfers between nodes."""
     lines: list[str] = []
-    if download:
+    if download and download.get("is_offline"):
+        size = format_bytes(download["file_bytes"])
+        lines.append(f"Not here yet: the download of about {size} needs the internet. This plan is an estimate.")
+    elif download:
         rate = f"{format_rate(download['bytes_per_second'] * 8 / 1e6)} Mbit/s"
         kind = {"measured": "as last time", "assumed": "assumed, see --download-rate"}.get(download["rate_is"])
         lines.append(

@@ -320,6 +320,10 @@ def layers_of(
     rows: list[RenderableType] = [Paragraph(heading)]
     if verbose:
         rows.append(Paragraph(_details(instance, channel), "dim", "  "))
+    if instance.get("chosen_by_user"):
+        rows.append(
+            Paragraph("placed as you chose; the planner decides again after `meshinfer stop MODEL`", "dim", "  ")
+        )
     if reduced := reduced_text(instance):
         rows.append(Paragraph(reduced, "yellow", "  "))
     if instance["error"]:

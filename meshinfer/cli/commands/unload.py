@@ -126,7 +126,7 @@ def stop(
     as_json: JsonOption = False,
     verbose: VerboseOption = False,
 ) -> None:
-    """Unload a model, as `unload` does. The agent keeps running until `meshinfer leave`."""
+    """Free a model's memory on all laptops. Its files stay, and the agent runs until `meshinfer leave`."""
     if model is None:
         raise typer.BadParameter(
             "`meshinfer stop MODEL` frees a model's memory, `meshinfer leave` ends this node's agent",

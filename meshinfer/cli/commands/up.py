@@ -26,7 +26,7 @@ from meshinfer.cli.agents.up_options import UpOptions, with_up_options
 from meshinfer.cli.agents.up_output import FirstModel, log, log_to_stderr, show_started
 from meshinfer.cli.configuration.settings import memory_shortage
 from meshinfer.cli.configuration.settings_file import store
-from meshinfer.cli.output.terminal import Steps, err, with_home
+from meshinfer.cli.output.terminal import Steps, err, warn, with_home
 from meshinfer.config import Settings
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
 from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals, on_short_notice
@@ -54,6 +54,11 @@ _SHORT_NOTICE_SECONDS = 2.5
 The remaining time is needed to stop the runners and notify peers.
 """
 
+_OPEN_MESH = (
+    "With --open, any laptop in this network can join without a code, and then read conversations. "
+    "To let phones and programs in with a key, leave it out and run `meshinfer open`."
+)
+
 
 @with_up_options
 def up(options: UpOptions) -> None:
@@ -70,6 +75,8 @@ def up(options: UpOptions) -> None:
         )
     if shortage := memory_shortage(settings.memory_limit_bytes, settings.runner_overhead_bytes):
         err.print(f"{shortage}. This node only passes requests on.", style="yellow", soft_wrap=True)
+    if settings.open_mesh:
+        warn(_OPEN_MESH)
     _take_home(settings, options.pins)
     log_to_stderr(options.verbose, settings.home, for_people=not options.as_json and not options.verbose)
     if not settings.loopback and not settings.listen_host.startswith("127."):

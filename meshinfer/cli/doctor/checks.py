@@ -45,6 +45,7 @@ def _checks(
 
     settings, unreadable = machine.settings(place)
     yield "comparing versions", one(machine.versions)
+    yield "comparing versions", one(machine.system)
     yield "reading the settings", lambda: unreadable
     yield "checking disk and memory", one(partial(machine.disk, place, settings.models_dir))
     yield "checking disk and memory", one(machine.memory)

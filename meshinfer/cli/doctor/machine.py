@@ -33,6 +33,8 @@ from meshinfer.system.files import remove, temporary_directory
 from meshinfer.system.hardware.memory import available_bytes, is_commit_limited, total_bytes
 from meshinfer.system.hardware.nvidia import UnusedGpu
 from meshinfer.system.hardware.power import battery, idle_sleep, leaving_percent
+from meshinfer.system.host import has_smart_app_control
+from meshinfer.system.locked_install import needs_macos_update
 from meshinfer.system.native import llama_kernels
 from meshinfer.system.network.local_network import port_obstacle
 from meshinfer.system.privacy import private_temporary
@@ -67,6 +69,18 @@ def versions() -> Finding:
     if wrong:
         return Finding("versions", f"{here} has other libraries: {', '.join(wrong)}", "install meshinfer again", "bad")
     return Finding("versions", f"{here}, with the libraries that it needs")
+
+
+def system() -> Finding | None:
+    """A notice if the operating system is known to obstruct an engine."""
+    if needs_macos_update():
+        text = "macOS before 26.2 cannot run MLX's build for macOS 26, which pip installs and an M5 needs for its full speed"
+        return Finding("system", text, "update macOS, and install meshinfer again", "notice")
+    if has_smart_app_control():
+        text = "Smart App Control is on, and may block meshinfer's unsigned programs, above all without internet"
+        do = "if an engine does not start, switch it off in Windows Security, under App & browser control"
+        return Finding("system", text, do, "notice")
+    return None
 
 
 def settings(home: Path) -> tuple[Settings, list[Finding]]:

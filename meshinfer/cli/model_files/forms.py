@@ -103,6 +103,7 @@ def with_form(
     experts_on_disk: bool = False,
     asks: bool = False,
     use_disk: Callable[[], None] | None = None,
+    predicts: bool = False,
 ) -> _Result:
     """Call `action` with the id of the best model format for the mesh, or of a fallback if that is unavailable.
 
@@ -118,6 +119,7 @@ def with_form(
         experts_on_disk: the user has already allowed experts on disk.
         asks: ask a user at a terminal about trade-offs too, such as fewer bits, and not only about installations.
         use_disk: is called if the user accepts experts on the disk.
+        predicts: `action` prints a prediction, so the note has none.
     """
 
     def choose() -> ChosenForm | None:
@@ -143,7 +145,7 @@ def with_form(
         if must_fit or (asks and experts_on_disk and chosen.runs is False):
             chosen.require_fit()
         chosen = chosen.unasked()
-        _print_note(chosen.note)
+        _print_note(" ".join(chosen.note.replace(chosen.figures, "").split()) if predicts else chosen.note)
     try:
         return action(chosen.model_id)
     except MeshinferError as first:

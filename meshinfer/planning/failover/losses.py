@@ -19,6 +19,7 @@ from meshinfer.planning.files.stored_layers import has_some, missing_layers, mis
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import LostInstance, ModelLayers, NodeLoss
 from meshinfer.planning.planner import plan
+from meshinfer.planning.reports.preview_texts import for_context
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
@@ -155,7 +156,8 @@ def _lost(
         need, free = refusal.memory[0].need_bytes, refusal.memory[0].free_bytes
     else:
         need = sum(seat.need_bytes for seat in refusal.memory)
-    text = f"it needs {format_bytes(need)}, and {format_bytes(free)} would be free"
+    context = "" if card.embedder else f" even {for_context(workload)}"
+    text = f"it needs {format_bytes(need)}{context}, and {format_bytes(free)} would be free"
     if need <= free:
         text += ", but on no node or split of its layers that fits"
     return LostInstance(instance_id, card.model_id, need, free, text, why[:512])

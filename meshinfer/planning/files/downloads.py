@@ -34,6 +34,8 @@ class HubDownload:
     file_bytes: Annotated[int, between(0, 2**53)]
     bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Speed of the last large download from the hub to the node that would pull the model. 0: not measured."""
+    is_offline: bool = False
+    """No node reaches the hub, so the size and the model's card are the catalogue's estimates."""
 
 
 @dataclass(frozen=True, slots=True)

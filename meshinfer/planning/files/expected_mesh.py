@@ -33,7 +33,7 @@ _TYPICAL_CORES, _MOST_CORES = 4, 10
 """The core count of `TYPICAL_CPU`, and the most cores that add speed. Beyond ten, memory bandwidth limits decode."""
 _GAMING_CPU_GAIN = 1.15
 """Assumed speedup of a CPU beside a discrete GPU, which usually has a higher power limit and faster memory."""
-_WIFI_RTT_SECONDS, _WIFI_BYTES_PER_SECOND = 5e-3, 2.5e7
+WIFI_RTT_SECONDS, WIFI_BYTES_PER_SECOND = 5e-3, 2.5e7
 _MAPPED_BYTES_PER_SECOND, _READ_BYTES_PER_SECOND = 7e8, 1.5e9
 """Typical read rates of a laptop's SSD: through a memory map, and with parallel reads."""
 _FOUR_BITS = ("q4g64", "q4_k", "q4g32", "q4_0", "q4_1")
@@ -109,8 +109,8 @@ def linked(nodes: Sequence[NodeCard], topology: Topology) -> Topology:
     links: list[Link] = []
     for source, target in permutations((node.node_id for node in nodes), 2):
         link = topology.link_or_estimate(source, target) or topology.link_between.get((target, source))
-        link = link or Link(source, target, _WIFI_RTT_SECONDS)
-        rate = link.bandwidth_bytes_per_second or _WIFI_BYTES_PER_SECOND
+        link = link or Link(source, target, WIFI_RTT_SECONDS)
+        rate = link.bandwidth_bytes_per_second or WIFI_BYTES_PER_SECOND
         links.append(replace(link, source=source, target=target, bandwidth_bytes_per_second=rate, age_seconds=0.0))
     return Topology.of(nodes, links)
 

@@ -161,7 +161,7 @@ def _why_chosen(topology: Topology, plans: Sequence[Plan], too_small: Sequence[R
         seat = too_small[0].memory[0]
         why_several = (
             f"no node holds it alone (the largest, {name(topology, seat.node_id)}, lacks "
-            f"{format_bytes(seat.shortfall_bytes)}); "
+            f"{format_bytes(seat.shortfall_bytes)} for this KV cache); "
         )
     links = f"{format_seconds(choice.predicted_hop_seconds)} of links per token"
     if objective == "fit":
@@ -219,11 +219,7 @@ def takes(other: Prediction | None, chosen: Prediction | None) -> str:
 
 def declined(topology: Topology, node: NodeCard, without: Prediction, with_it: Prediction) -> Declined:
     """Build the explanation for a node that would slow down the chosen plan."""
-    slower = with_it.objective_seconds / without.objective_seconds - 1 if without.objective_seconds else 0.0
-    verdict = f"{slower:.2%} slower" if slower > 0 else "not faster"
-    text = (
-        f"{name(topology, node.node_id)} would not help: with it {takes(with_it, without)} "
-        f"({verdict}; {format_rate(with_it.tokens_per_second_alone)} instead of {format_rate(without.tokens_per_second_alone)} tokens/s "
-        f"alone)"
-    )
+    is_alike = format_seconds(with_it.objective_seconds) == format_seconds(without.objective_seconds)
+    effect = "a request takes as long" if is_alike else takes(with_it, without)
+    text = f"{name(topology, node.node_id)} would not help: with it, {effect}."
     return Declined(node.node_id, with_it.objective_seconds, without.objective_seconds, clip(text, 512))

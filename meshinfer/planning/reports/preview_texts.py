@@ -13,7 +13,7 @@ from dataclasses import replace
 from meshinfer.base.ids import NodeId
 from meshinfer.base.node_names import called
 from meshinfer.base.units import format_bytes, format_layers
-from meshinfer.planning.costs.all_reduce import can_add_up, machine_of
+from meshinfer.planning.costs.all_reduce import can_add_up
 from meshinfer.planning.files.disk_limits import space_bytes
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Preview, Refusal, SeatMemory
@@ -121,16 +121,14 @@ def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nod
     if channel != DIRECT and others and len(able) < min(card.tensor_degrees):
         return _not_allowed(topology, channel, others)
     strategy = constraints.strategy or "tensor"
-    asked = "--strategy" if constraints.strategy else "--channel" if constraints.channel else ""
-    or_leave_out = f", or leave out {asked}" if asked else ""
+    asked = "--strategy" if constraints.strategy else "--channel"
     least, more = min(card.tensor_degrees), 1 if strategy == "hybrid" else 0
     if len(able) < least or len(nodes) < least + more:
-        degrees = " or ".join(str(degree) for degree in card.tensor_degrees)
         rest = ", and a hybrid needs at least one more for other layers" if more else ""
         who = f"only {names(topology, able)} can take part" if able else "no node can take part"
         return (
-            f"No {strategy} placement of {card.model_id} is possible: its layers can be divided among {degrees} nodes{rest}, but "
-            f"{who}. Add nodes{or_leave_out}."
+            f"No {strategy} placement of {card.model_id} is possible: its layers can be divided among {group_sizes(card)} nodes{rest}, but "
+            f"{who}. Leave out {asked}."
         )
     kinds = Counter(topology.by_id[node_id].is_cpu for node_id in able)
     if max(kinds.values()) < least:
@@ -138,26 +136,14 @@ def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nod
     cut = ", or the model cannot be cut at the required layers" if more or constraints.layers else ""
     return (
         f"No {strategy} placement of {card.model_id} is possible on {names(topology, able)}: they lack memory for their "
-        f"parts{cut}. Lower --context or --concurrency{or_leave_out}."
+        f"parts{cut}. Lower --context or --concurrency, or leave out {asked}."
     )
 
 
-def unasked_groups(
-    topology: Topology, card: ModelCard, constraints: Constraints, workload: Workload, nodes: Sequence[NodeCard]
-) -> str:
-    """Why the planner compared no tensor group, although no option excluded them. Empty if there is nothing to say."""
-    is_constrained = constraints.strategy or constraints.channel or constraints.layers
-    if is_constrained or workload.objective == "fit" or len(nodes) < 2:
-        return ""
-    if not card.tensor_degrees:
-        return cannot_be_sharded(card)
-    if len(set(map(machine_of, nodes))) < min(card.tensor_degrees) <= len(nodes):
-        together = names(topology, [node.node_id for node in nodes])
-        return (
-            f"No tensor group was compared: {together} do not run on {min(card.tensor_degrees)} different machines, and a "
-            f"group on one machine gains nothing. --strategy tensor allows it."
-        )
-    return no_groups(topology, card, constraints, nodes)
+def group_sizes(card: ModelCard) -> str:
+    """The numbers of nodes among which the model's layers can be divided, as in `2, 4 or 8`."""
+    *others, last = card.tensor_degrees
+    return f"{', '.join(map(str, others))} or {last}" if others else f"exactly {last}"
 
 
 _ONLY_IN_GROUPS = "RDMA connects only the nodes of a tensor group. A pipeline uses direct channels or MLX's ring."
@@ -212,12 +198,20 @@ def illegal_degrees(card: ModelCard, degrees: Sequence[int]) -> str:
 # --- memory -------------------------------------------------------------------------------------
 
 
-def too_small(topology: Topology, card: ModelCard, node: NodeCard, memory: tuple[SeatMemory, ...]) -> Refusal:
+def for_context(workload: Workload) -> str:
+    """The clause that goes with every need of memory, because the KV cache is a part of it."""
+    several = f"{workload.concurrency} contexts" if workload.concurrency > 1 else "a context"
+    return f"for {several} of {workload.context_tokens:,} tokens"
+
+
+def too_small(
+    topology: Topology, card: ModelCard, workload: Workload, node: NodeCard, memory: tuple[SeatMemory, ...]
+) -> Refusal:
     """Refusal of one node that cannot hold the model alone."""
     seat = memory[0]
     return refusal(
         "memory",
-        f"{name(topology, node.node_id)} alone: {card.model_id} needs {_parts(memory)}; "
+        f"{name(topology, node.node_id)} alone: {card.model_id} needs {_parts(memory)} {for_context(workload)}; "
         f"{format_bytes(seat.free_bytes)} are free, {format_bytes(seat.shortfall_bytes)} short{_short_pools(seat)}.",
         (node.node_id,),
         memory,
@@ -255,17 +249,18 @@ def mesh_too_small(
             f"{format_bytes(worst.shortfall_bytes)} short."
         )
     return (
-        f"{card.model_id} needs {_parts(memory)} for {workload.concurrency} × {workload.context_tokens} tokens; "
+        f"{card.model_id} needs {_parts(memory)} {for_context(workload)}; "
         f"the mesh has {format_bytes(free)} free: {shown}{more}.{why} "
         f"{more_memory(workload, fitting_context)}"
     )
 
 
-def mesh_too_small_summary(card: ModelCard, memory: Sequence[SeatMemory], free_bytes: int) -> str:
+def mesh_too_small_summary(card: ModelCard, workload: Workload, memory: Sequence[SeatMemory], free_bytes: int) -> str:
     """Summarise in one short sentence why the model does not fit into the mesh's memory."""
     need_bytes = sum(seat.need_bytes for seat in memory)
     but = ", but no split of its layers fits" if need_bytes <= free_bytes else ""
-    return f"{card.model_id} needs {format_bytes(need_bytes)} of memory, and the mesh has {format_bytes(free_bytes)} free{but}"
+    need = f"{format_bytes(need_bytes)} of memory {for_context(workload)}"
+    return f"{card.model_id} needs {need}, and the mesh has {format_bytes(free_bytes)} free{but}"
 
 
 def more_memory(workload: Workload, fitting_context: int) -> str:
@@ -275,16 +270,21 @@ def more_memory(workload: Workload, fitting_context: int) -> str:
     return f"{_less_context(fitting_context)}Free memory, {setting}, or add a laptop."
 
 
-def _needs_one_node(topology: Topology, card: ModelCard, seat: SeatMemory) -> str:
+def _needs_one_node(topology: Topology, card: ModelCard, seat: SeatMemory, context: str = "") -> str:
     """Summarise why a model that cannot be split does not fit even on the largest node."""
     return (
-        f"{card.model_id} needs {format_bytes(seat.need_bytes)} of memory on one laptop, and "
+        f"{card.model_id} needs {format_bytes(seat.need_bytes)} of memory on one laptop{context and ' '}{context}, and "
         f"{name(topology, seat.node_id)} has {format_bytes(seat.free_bytes)} free"
     )
 
 
 def cannot_be_cut(
-    topology: Topology, card: ModelCard, alone: Sequence[SeatMemory], fitting_context: int, why: str = ""
+    topology: Topology,
+    card: ModelCard,
+    workload: Workload,
+    alone: Sequence[SeatMemory],
+    fitting_context: int,
+    why: str = "",
 ) -> Refusal:
     """Refusal of a model that cannot be cut and fits on no single node.
 
@@ -293,12 +293,12 @@ def cannot_be_cut(
     seat, so = alone[0], f", because {why}. So" if why else ", so"
     remedy = f"{_less_context(fitting_context)}Free memory there, or lower --context or --concurrency."
     text = (
-        f"{card.model_id} cannot be cut into stages{so} one node must hold all of it: {_parts((seat,))}; the largest, "
-        f"{name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free. {remedy}"
+        f"{card.model_id} cannot be cut into stages{so} one node must hold all of it: {_parts((seat,))} "
+        f"{for_context(workload)}; the largest, {name(topology, seat.node_id)}, has {format_bytes(seat.free_bytes)} free. {remedy}"
     )
     refused = refusal("cut", text, [each.node_id for each in alone], alone)
     refused = replace(refused, fitting_context_tokens=fitting_context)
-    return with_summary(refused, _needs_one_node(topology, card, seat), remedy)
+    return with_summary(refused, _needs_one_node(topology, card, seat, for_context(workload)), remedy)
 
 
 def embedder_too_large(topology: Topology, card: ModelCard, alone: Sequence[SeatMemory]) -> Refusal:
@@ -324,7 +324,7 @@ def _less_context(fitting: int) -> str:
     return f"It would fit with --context {fitting}. " if fitting else ""
 
 
-def seats_too_large(topology: Topology, memory: Sequence[SeatMemory]) -> str:
+def seats_too_large(topology: Topology, placement: Placement, memory: Sequence[SeatMemory]) -> str:
     """Explain which seats of a manual placement do not fit in memory."""
     short = [seat for seat in memory if seat.shortfall_bytes]
     listed = "; ".join(
@@ -332,7 +332,8 @@ def seats_too_large(topology: Topology, memory: Sequence[SeatMemory]) -> str:
         f"{format_bytes(seat.shortfall_bytes)} short{_short_pools(seat)}"
         for seat in short[:NAMED_NODES]
     )
-    return f"{listed}. Give these nodes fewer layers, or lower --context or --concurrency."
+    context = for_context(Workload(placement.context_tokens, placement.concurrency))
+    return f"{listed}, {context}. Give these nodes fewer layers, or lower --context or --concurrency."
 
 
 def _short_pools(seat: SeatMemory) -> str:

@@ -73,7 +73,7 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
 
 def too_small_alone(problem: Problem, node: NodeCard) -> Refusal:
     memory = _memory_of(problem, [node], (0, len(problem.bounds) - 1))
-    return preview_texts.too_small(problem.topology, problem.card, node, memory)
+    return preview_texts.too_small(problem.topology, problem.card, problem.workload, node, memory)
 
 
 def mesh_too_small(problem: Problem) -> Refusal:
@@ -92,7 +92,7 @@ def mesh_too_small(problem: Problem) -> Refusal:
     free = [_free_bytes(problem, node) for node in nodes]
     text = preview_texts.mesh_too_small(problem.topology, problem.card, problem.workload, memory, nodes, fitting, free)
     refused = preview_texts.refusal("memory", text, [node.node_id for node in chosen], memory)
-    summary = preview_texts.mesh_too_small_summary(problem.card, memory, sum(free))
+    summary = preview_texts.mesh_too_small_summary(problem.card, problem.workload, memory, sum(free))
     refused = preview_texts.with_summary(refused, summary, preview_texts.more_memory(problem.workload, fitting))
     return replace(refused, fitting_context_tokens=fitting)
 

@@ -122,12 +122,12 @@ def validate_placement(
     placement = trimmed(card, placement, nodes, prefill_chunk_tokens)
     if needs_images and not placement.vision:
         memory = memory_with_encoder(card, placement, nodes, prefill_chunk_tokens)
-        return refuse("memory", preview_texts.seats_too_large(topology, memory))
+        return refuse("memory", preview_texts.seats_too_large(topology, placement, memory))
     wanted = cache_settings(placement, topology) if follows_settings else caches
     placement = with_expert_caches(card, with_cache_sizes(placement, caches), topology, prefill_chunk_tokens, wanted)
     memory = memory_in_turn(card, placement, nodes, prefill_chunk_tokens)
     if any(seat.shortfall_bytes for seat in memory):
-        return refuse("memory", preview_texts.seats_too_large(topology, memory), memory)
+        return refuse("memory", preview_texts.seats_too_large(topology, placement, memory), memory)
     workload = replace(
         workload or Workload(), context_tokens=placement.context_tokens, concurrency=placement.concurrency
     )

@@ -12,11 +12,21 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError, MissingExtra, UnknownModel
+from meshinfer.base.errors import (
+    BadInput,
+    CorruptModel,
+    DeadlineExceeded,
+    MeshinferError,
+    MissingExtra,
+    PeerLost,
+    UnknownModel,
+)
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.models.catalogue import form_with_id
 from meshinfer.models.progress import ProgressObserver, remembered_rate
 from meshinfer.models.transfer.whole_files import cancellable
+from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
@@ -69,6 +79,7 @@ class HubModels:
         self._node_id, self._call, self._topology = transport.node_id, call, topology
         self._store, self._describe = store, describe
         self._found: OrderedDict[ModelId, FoundOnHub] = OrderedDict()
+        self._estimates: dict[ModelId, FoundOnHub] = {}
         self._asking = Locks[ModelId]()
         self._descriptions = trio.CapacityLimiter(DESCRIPTIONS_AT_ONCE)
         transport.serve(HUB_MODEL, self._on_request)
@@ -81,6 +92,21 @@ class HubModels:
             MeshinferError: neither this node nor another one reaches the hub.
         """
         return await self._get(model_id, self._other_nodes(), fresh_seconds)
+
+    async def get_or_estimate(self, model_id: ModelId) -> FoundOnHub:
+        """Like `get`, but describe a model of the catalogue from its card there if no node reaches the hub."""
+        # One plan asks many times, and each failure can take seconds.
+        if (known := self._estimates.get(model_id)) and trio.current_time() < known.asked_at + FRESH_SECONDS:
+            return known
+        try:
+            return await self.get(model_id)
+        except (PeerLost, DeadlineExceeded):
+            if (form := form_with_id(model_id)) is None:
+                raise
+        card = await trio.to_thread.run_sync(lambda: form.card)
+        model = HubModel(card, HubDownload(model_id, "unknown", form.size_bytes, is_offline=True))
+        self._estimates[model_id] = FoundOnHub(model, self._node_id, trio.current_time())
+        return self._estimates[model_id]
 
     async def _get(self, model_id: ModelId, others: list[NodeId], fresh_seconds: float | None = None) -> FoundOnHub:
         async with self._asking.hold(model_id):

@@ -271,7 +271,7 @@ class Spreading:
         for instance in self._this_node.instances_of(model_id):
             if self._this_node.is_usable(instance) and not self._this_node.model_cards.is_replaced(instance.placement):
                 return instance.placement.seats
-        card, _ = await self._this_node.card_for_plan(model_id)
+        card, _ = await self._this_node.card_for_plan(model_id, estimates=False)
         settings = self._this_node.settings
         context = min(settings.context_tokens, card.max_context_tokens or settings.context_tokens)
         wanted, why, facts = Workload(context, settings.concurrency), "no node is free", ErrorFacts()

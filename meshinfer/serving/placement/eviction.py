@@ -34,6 +34,7 @@ from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Peer
 from meshinfer.base.ids import InstanceId, ModelId, instance_id_for
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.capacity.pool_sizes import with_pool
+from meshinfer.planning.changes import Change
 from meshinfer.planning.companions.auto_draft import beside_draft
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.workload import Constraints, Workload
@@ -95,6 +96,20 @@ class PinnedInTheWay(NoRoom):
             do="unload the pinned model, or add a node",
             reason="pinned",
         )
+
+
+async def _fewest(
+    fits_without: Callable[[Sequence[Instance]], Awaitable[bool]], in_order: Sequence[Instance]
+) -> list[Instance] | None:
+    """Pick a minimal set of instances to evict, preferring those at the start of `in_order`. None if all are too few."""
+    chosen = list(in_order)
+    if not await fits_without(chosen):
+        return None
+    for spared in reversed(in_order):
+        rest = [each for each in chosen if each is not spared]
+        if await fits_without(rest):
+            chosen = rest
+    return chosen
 
 
 class Eviction:
@@ -279,7 +294,7 @@ class Eviction:
         """Return the id and epoch of each other model's instance that currently holds memory."""
         return frozenset((each.instance_id, each.epoch) for each in self._others(model_id))
 
-    async def _victims(self, ladder: Ladder) -> tuple[Place, list[Instance]] | None:
+    async def _victims(self, ladder: Ladder, assumed: Sequence[Change] = ()) -> tuple[Place, list[Instance]] | None:
         """The first request that fits after evictions, and the idle instances to evict.
 
         None if evictions do not help.
@@ -290,8 +305,9 @@ class Eviction:
         """
         model_id, smallest = ladder.asks[0].model_id, ladder.asks[-1]
         others, evictable = self._others(model_id), self._evictable(model_id)
-        if not await self._planner.fits(smallest, evictable):
-            if len(evictable) < len(others) and await self._planner.fits(smallest, others):
+        fits = partial(self._planner.fits, assumed=assumed)
+        if not await fits(smallest, evictable):
+            if len(evictable) < len(others) and await fits(smallest, others):
                 raise PinnedInTheWay(model_id, [each for each in others if each not in evictable])
             return None
         times = await self._idle_times(evictable)
@@ -305,25 +321,30 @@ class Eviction:
         )
         idle = [each for each in in_order if times[each.instance_id].is_idle]
         for *larger, enough in ladder.evicting_steps:
-            if (found := await self._fewest(enough, idle)) is not None:
+            if (found := await _fewest(partial(fits, enough), idle)) is not None:
                 for request in larger:
-                    if await self._planner.fits(request, found):
+                    if await fits(request, found):
                         return request, found
                 return enough, found
-        if found := await self._fewest(smallest, in_order):
+        if found := await _fewest(partial(fits, smallest), in_order):
             raise MemoryInUse(model_id, found, [each for each in found if each not in idle])
         return None
 
-    async def preview(self, request: Place) -> Preview:
+    async def preview(self, request: Place, assumed: Sequence[Change] = ()) -> Preview:
         """Preview the plans for `request` in free memory. If none fits, assume the evictions that a load would make."""
         plans_without = partial(
-            self._planner.preview, request.model_id, request.workload, request.constraints, replaces=request.replaces
+            self._planner.preview,
+            request.model_id,
+            request.workload,
+            request.constraints,
+            replaces=request.replaces,
+            assumed=assumed,
         )
         preview, victims = await plans_without(), self._evictable(request.model_id)
         if preview.plans or not victims:
             return preview
         try:
-            if found := await self._victims(Ladder([request])):
+            if found := await self._victims(Ladder([request]), assumed):
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)
@@ -380,20 +401,6 @@ class Eviction:
             if (each.placement.model_id != model_id or self._this_node.is_outdated(each))
             and any(report and (report.promised_bytes or report.pool_bytes) for report in each.reports)
         ]
-
-    async def _fewest(self, request: Place, in_order: Sequence[Instance]) -> list[Instance] | None:
-        """Pick a minimal set of instances to evict for `request`, preferring those at the start of `in_order`.
-
-        Returns None if the request does not fit even after evicting all of them.
-        """
-        chosen = list(in_order)
-        if not await self._planner.fits(request, chosen):
-            return None
-        for spared in reversed(in_order):
-            rest = [each for each in chosen if each is not spared]
-            if await self._planner.fits(request, rest):
-                chosen = rest
-        return chosen
 
     async def idle_seconds(self, instance: Instance) -> float:
         """For how long an instance has been idle, according to its first stage. 0 if it is busy, or that is unknown."""

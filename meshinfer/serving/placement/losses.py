@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -10,6 +10,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId
+from meshinfer.planning.changes import Change, with_changes
 from meshinfer.planning.failover.failovers import failovers
 from meshinfer.planning.failover.losses import PlacedModel, losses, lost_layers
 from meshinfer.planning.model_card import ModelCard
@@ -58,7 +59,7 @@ async def losses_now(this_node: ThisNode, absences: Absences | None = None) -> M
     return replace(found, failovers=_with_waits(found.failovers, this_node, topology, absences))
 
 
-async def with_losses(this_node: ThisNode, preview: Preview, absences: Absences | None = None) -> Preview:
+async def with_losses(this_node: ThisNode, preview: Preview, absences: Absences, assumed: Sequence[Change]) -> Preview:
     """Add a failover analysis of the best plan to `preview`.
 
     The analysis lists the nodes whose loss would make the model wait or fail over to disk.
@@ -67,7 +68,7 @@ async def with_losses(this_node: ThisNode, preview: Preview, absences: Absences 
         return preview
     placement = preview.plans[0].placement
     card, _ = await this_node.card_for_plan(placement.model_id)
-    topology = this_node.mesh.topology()
+    topology = with_changes(this_node.mesh.topology(), assumed)
     for instance in this_node.instances_of(placement.model_id):
         topology = with_memory_of(topology, instance.instance_id)
     placed, chunk = placed_model(this_node, card, placement), this_node.settings.prefill_chunk_tokens

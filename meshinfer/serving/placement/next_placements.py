@@ -17,6 +17,7 @@ import trio
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.planning.capacity.extra_slots import without_extra_slots
+from meshinfer.planning.changes import Change, with_changes
 from meshinfer.planning.companions.auto_draft import beside_draft
 from meshinfer.planning.failover.repair import broken_hops, repairs, uses_any, with_warm_seats
 from meshinfer.planning.files.stored_layers import has_files
@@ -77,6 +78,7 @@ class NextPlacements:
         leaves_room: bool = False,
         undrafted: Sequence[Instance] = (),
         is_requested: bool = True,
+        assumed: Sequence[Change] = (),
     ) -> Candidates:
         """Return the candidate plans, best first, and the refusals.
 
@@ -98,6 +100,7 @@ class NextPlacements:
         if len(given_up) > 1:  # if several nodes fail, the model is at fault, and more nodes would fetch it in vain
             raise _not_repeated(given_up[0])
         topology = self._this_node.mesh.topology().without(silent | {each.node_id for each in given_up})
+        topology = with_changes(topology, assumed)
         for each in {instance_id, *freed}:
             topology = with_memory_of(topology, each)
         for other in undrafted:
@@ -249,8 +252,10 @@ class NextPlacements:
         preview: Preview = await self._this_node.in_thread(
             partial(plan_within_disks, plan_on, topology, card, stored or topology)
         )
-        self._this_node.mesh.want_links(hop for each in preview.plans for hop in node_hops(each.placement))
-        return preview
+        hops = (hop for each in preview.plans for hop in node_hops(each.placement))
+        live = set(self._this_node.mesh.topology().by_id)  # a plan may assume further laptops
+        self._this_node.mesh.want_links(hop for hop in hops if live.issuperset(hop))
+        return replace(preview, query=query)
 
 
 def _not_repeated(failure: NodeBackoff) -> NoRoom:

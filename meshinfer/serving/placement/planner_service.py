@@ -36,6 +36,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
 from meshinfer.planning.capacity.reductions import reductions
+from meshinfer.planning.changes import Change, with_changes
 from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.files.downloads import as_if_everywhere, fetches_in
 from meshinfer.planning.files.stored_layers import missing_layers
@@ -113,20 +114,21 @@ class PlannerService:
         replaces: bool = False,
         pulls: bool = False,
         evicted: Sequence[Instance] = (),
+        assumed: Sequence[Change] = (),
     ) -> Preview:
-        """All plans and refusals for a model now. The memory of a matching instance counts as free.
+        """All plans and refusals for a model now, or after the `assumed` changes.
 
-        With `replaces`, the memory of all instances that `Place.replaces` would replace counts as free. So does the
-        memory of the `evicted` instances.
+        The memory of a matching instance counts as free. So does that of the `evicted` instances and, with `replaces`,
+        of all instances that `Place.replaces` would replace.
 
         If no node has the model, the plans are those that will be possible when it has been pulled from the hub. With
         `pulls`, such a download is also assumed if the mesh lacks only some layers.
         """
         await wake_mesh(self._this_node)
-        card, on_hub = await self._this_node.card_for_plan(model_id)
+        card, on_hub = await self._this_node.card_for_plan(model_id, estimates=not pulls)
         request = Place(model_id, workload, constraints, replaces=replaces)
         running = self._usable_instance(request)
-        topology = self._this_node.mesh.topology()
+        topology = with_changes(self._this_node.mesh.topology(), assumed)
         draft = ModelId(workload.draft)
         if draft and not self._this_node.model_cards.holders(draft) and (found := await self._found_card(draft)):
             card, topology = with_draft(card, found), as_if_everywhere(topology, found)
@@ -218,7 +220,13 @@ class PlannerService:
             instance_id, _, epoch = self._unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
             return await self._leasing.place_best(instance_id, epoch, candidates, is_repair=False)
 
-    async def fits(self, request: Place, evicted: Sequence[Instance], undrafted: Sequence[Instance] = ()) -> bool:
+    async def fits(
+        self,
+        request: Place,
+        evicted: Sequence[Instance],
+        undrafted: Sequence[Instance] = (),
+        assumed: Sequence[Change] = (),
+    ) -> bool:
         """Whether `request` would fit without `evicted` and without the automatic drafts and extra slots of `undrafted`."""
         card = await self.card_for(request)
         replaced = self.replaceable(request.model_id) if request.replaces else []
@@ -228,7 +236,15 @@ class PlannerService:
         previous = replaced[0].placement if replaced and request.keeps_order else None
         try:
             plans, _ = await self._candidates.best_first(
-                request, card, instance_id, old=None, silent=silent, freed=freed, previous=previous, undrafted=undrafted
+                request,
+                card,
+                instance_id,
+                old=None,
+                silent=silent,
+                freed=freed,
+                previous=previous,
+                undrafted=undrafted,
+                assumed=assumed,
             )
         except NoRoom:  # the model fits only with nodes that are in back-off
             return False

@@ -101,9 +101,10 @@ class NodeWaits:
             trio.current_time(),
             time.strftime("%H:%M:%S", time.localtime()),
         )
-        for node in list(self._absences.absent):
-            if self._this_node.is_removed(node) or (node == self._this_node.node_id and self._this_node.is_leaving):
-                del self._absences.absent[node]
+        for known in (self._absences.absent, self._absences.long_gone):
+            for node in list(known):
+                if self._this_node.is_removed(node) or (node == self._this_node.node_id and self._this_node.is_leaving):
+                    del known[node]
         return self._absences
 
     async def run(self) -> None:
@@ -144,7 +145,8 @@ class NodeWaits:
             note_name(each.card.node_id, each.card.name)
 
     async def _store(self) -> None:
-        lost = {node: each for node, each in self._absences.absent.items() if node not in self._absences.arrived_at}
+        known = self._absences.long_gone | self._absences.absent
+        lost = {node: each for node, each in known.items() if node not in self._absences.arrived_at}
         if lost.keys() != self._stored:
             self._stored, offset = set(lost), time.time() - trio.current_time()
             content = msgspec.msgpack.encode([replace(each, since=each.since + offset) for each in lost.values()])

@@ -31,6 +31,7 @@ from pathlib import Path
 from meshinfer.base.errors import MeshinferError, NoRoom, Refused
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.system.kit.contents import CUDA, LISTING, KitContents, KitFile, KitSource, release_of
+from meshinfer.system.locked_install import macos_for_wheels
 from meshinfer.system.windows.installation import Installation, add_to_user_path, say
 
 _IS_WINDOWS = sys.platform == "win32"
@@ -129,14 +130,20 @@ def _fitting(files: Sequence[KitFile], scratch: Path, *, is_repacked: bool) -> l
     """The best wheel of each package for this laptop. MLX has one for each release of macOS."""
     wheels = [scratch / file.path for file in files if file.role in ("program", "package")]
     sys.path += [str(wheel) for wheel in wheels if wheel.name.startswith(("installer-", "packaging-"))]
-    ranks = {tag: rank for rank, tag in enumerate(importlib.import_module("packaging.tags").sys_tags())}
+    tags = importlib.import_module("packaging.tags")
+    platforms = list(tags.mac_platforms((macos_for_wheels(), 0), "arm64")) if this_system() == "macos" else None
+    usable = (
+        *tags.cpython_tags(platforms=platforms),
+        *tags.compatible_tags(None, "cp" + tags.interpreter_version(), platforms),
+    )
+    ranks = {tag: rank for rank, tag in enumerate(usable)}
     parse, by_package = (
         importlib.import_module("packaging.utils").parse_wheel_filename,
         dict[str, list[tuple[int, Path]]](),
     )
     for wheel in wheels:
-        name, _, _, tags = parse(wheel.name)
-        by_package.setdefault(name, []).extend((ranks[tag], wheel) for tag in tags if tag in ranks)
+        name, _, _, its_tags = parse(wheel.name)
+        by_package.setdefault(name, []).extend((ranks[tag], wheel) for tag in its_tags if tag in ranks)
     if unfit := [name for name, ranked in by_package.items() if not ranked]:
         raise Refused(
             f"this system ({platform.platform()}) is too old for {', '.join(unfit)}",

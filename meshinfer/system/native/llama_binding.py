@@ -16,7 +16,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.system.files import cache_directory
 from meshinfer.system.hardware.cpu import AVX512_VNNI_FLAGS, cpu_flags
 from meshinfer.system.hardware.nvidia import cuda_variables, packaged_cuda_libraries
-from meshinfer.system.host import is_windows
+from meshinfer.system.host import is_macos, is_windows
 from meshinfer.system.native.c_runtime import prepare_c_runtime, runtime_advice, set_variables
 
 _ENVIRONMENT = {
@@ -75,9 +75,19 @@ def preload_openmp() -> None:
             ctypes.CDLL(str(library))
 
 
+def _interpreter_sdk() -> int:
+    """The major version of the macOS SDK against which this Python was linked. 0 if unknown."""
+    ask = getattr(ctypes.CDLL(None), "dyld_get_program_sdk_version", None)
+    return ask() >> 16 if ask else 0
+
+
 def binding_variables() -> dict[str, str]:
     """The changes of the environment with which the binding is loaded. An empty value removes a variable."""
     changes = {name: value for name, value in _ENVIRONMENT.items() if name not in os.environ}
+    if is_macos() and _interpreter_sdk() < 14:
+        # Metal takes its language version from the executable's SDK. Below 3.1, ggml's shaders lack the BF16 kernels,
+        # but the device still claims them, and the first BF16 matrix crashes. This moves only those to the CPU.
+        changes["GGML_METAL_BF16_DISABLE"] = "1"
     if is_windows():
         # Unset these variables if their directory lacks `bin` or `lib`. Otherwise importing the binding fails, even for
         # a CPU build.

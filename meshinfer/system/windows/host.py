@@ -1,4 +1,4 @@
-"""The user and the display adapters on Windows."""
+"""The user, the display adapters and other facts of a Windows machine."""
 
 from __future__ import annotations
 
@@ -68,6 +68,16 @@ def display_drivers() -> list[str]:
         with suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, path) as key:
             versions.add(str(winreg.QueryValueEx(key, "DriverVersion")[0]))
     return sorted(versions)
+
+
+def has_smart_app_control() -> bool:
+    """Whether Smart App Control is on. It blocks unsigned programs and libraries that Microsoft does not know."""
+    with (
+        suppress(OSError),
+        winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, r"SYSTEM\CurrentControlSet\Control\CI\Policy") as key,
+    ):
+        return winreg.QueryValueEx(key, "VerifiedAndReputablePolicyState")[0] == 1
+    return False
 
 
 def installed_memory_bytes() -> int:

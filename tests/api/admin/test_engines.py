@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from meshinfer.api.admin.placements import placement_from_json
-from meshinfer.base.ids import ModelId
+from meshinfer.planning.changes import Change
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.planner import plan
-from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.messages import Place
 from tests.api.api_server import MODEL, running
 from tests.tools.backend import FakeBackend, Script
 from tests.tools.machine_cards import gaming_pc, gguf_model
@@ -23,11 +24,9 @@ class GamingPc(FakeBackend):
     def topology(self) -> Topology:
         return Topology.of([gaming_pc()], [])
 
-    async def previews(
-        self, model_id: ModelId, workload: Workload, constraints: Constraints, *, replaces: bool = False
-    ) -> Preview:
-        del model_id, replaces
-        return plan(self.topology(), TOO_LARGE, workload, constraints)
+    async def previews(self, place: Place, assumed: Sequence[Change] = ()) -> Preview:
+        del assumed
+        return plan(self.topology(), TOO_LARGE, place.workload, place.constraints)
 
 
 async def test_a_preview_names_devices_and_the_cost_of_experts_on_the_disk(tmp_path: Path):

@@ -65,7 +65,7 @@ async def test_only_a_pull_that_has_chosen_its_form_falls_back(name: str, tried:
     assert response.status_code == (200 if MLX in tried else 404)
     if MLX in tried:
         *_, note, last = map(json.loads, response.text.splitlines())
-        assert note["note"] == f"The other form, {MLX}, is taken instead: the hub has no such repository."
+        assert note["note"] == f"Trying the other form, {MLX}, because the hub has no such repository."
         assert (note["model_id"], last) == (MLX, {"complete": True})
 
 

@@ -14,8 +14,8 @@ from meshinfer.planning.files.downloads import as_if_everywhere
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.planner import plan
-from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
+from meshinfer.wire.messages import Place
 from tests.tools.backend import FakeBackend
 
 
@@ -23,10 +23,10 @@ class WithEmbedder(FakeBackend):
     async def model_card(self, model_id: ModelId) -> ModelCard:
         return replace(await super().model_card(model_id), max_context_tokens=512, embedder=EmbedderCard("embed", 8))
 
-    async def previews(self, model_id: ModelId, workload: Workload, constraints: Constraints, **_: Any) -> Preview:
-        card = await self.model_card(model_id)
+    async def previews(self, place: Place, *_: Any, **__: Any) -> Preview:
+        card = await self.model_card(place.model_id)
         mesh = Topology.of((node for node in self.topology().nodes), ())
-        return plan(as_if_everywhere(mesh, card), card, workload, constraints)
+        return plan(as_if_everywhere(mesh, card), card, place.workload, place.constraints)
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -24,14 +24,19 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.models.store import ModelStore
+from meshinfer.planning.changes import Change, with_changes
+from meshinfer.planning.files.downloads import as_if_everywhere
+from meshinfer.planning.plan import Preview
+from meshinfer.planning.planner import plan
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT
 from meshinfer.topology.card import TransferReport
 from meshinfer.transport.home_secret import provide_secret
+from meshinfer.wire.messages import Place
 from meshinfer.wire.model_copies import CopiesReport
 from meshinfer.wire.roster import RosterEntry
 from tests.api.admin.test_forms import as_windows
 from tests.models.sources.test_local import in_ollama
-from tests.tools.backend import NODE_IDS, Script
+from tests.tools.backend import NODE_IDS, FakeBackend, Script
 
 PANELS = ["chat", "models", "mesh", "activity", "connect"]
 NAMELESS = """[...document.querySelectorAll("button, a, select, textarea, input")]
@@ -124,6 +129,32 @@ def test_a_model_is_not_loaded_with_the_plan_for_earlier_wishes(
         held.pop().continue_()
         page.unroute("**/instance/previews?*")
         expect(load).to_be_enabled()
+
+
+class PlanningBackend(FakeBackend):
+    async def previews(self, place: Place, assumed: Sequence[Change] = ()) -> Preview:
+        card = await self.model_card(place.model_id)
+        topology = as_if_everywhere(with_changes(self.topology(), assumed), card)
+        return plan(topology, card, place.workload, place.constraints)
+
+
+def test_the_advised_change_can_be_assumed_but_not_loaded(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    advice = {"assume": ["laptop=8GiB"], "text": "With a further laptop, it would be faster."}
+    with open_page(start_node(kind=PlanningBackend), "#/models") as page:
+        page.route("**/instance/previews?*advise=true*", lambda route: route.fulfill(json={"advice": advice}))
+        page.get_by_role("button", name="Load …").click()
+        load = page.get_by_role("button", name="Load", exact=True)
+        page.get_by_role("button", name="Show that plan").click()
+        expect(page.get_by_role("status").filter(has_text="that offers 8.00 GiB")).to_be_visible()
+        expect(load).to_be_disabled()
+        page.get_by_role("button", name="Assume nothing").click()
+        expect(load).to_be_enabled()
+        page.get_by_label("What if I had").select_option(label="more memory on laptop-1")
+        page.get_by_label("Memory for models").fill("2")
+        page.get_by_role("button", name="Assume it").click()
+        expect(page.get_by_text("With 2.00 GiB more memory on laptop-1")).to_be_visible()
 
 
 def test_a_model_that_does_not_fit_says_why_beside_the_disabled_button(

@@ -81,8 +81,27 @@ def test_a_refusal_is_short_and_counts_the_shortest_context_as_a_request_does(pl
     planner.says("/instance/previews", {"previews": [REFUSAL | short, REFUSAL]})
 
     assert run_briefly(planner).stdout.splitlines()[1:] == ["tiny needs 9 GiB.", "Add a laptop."]
-    assert parse_qs(urlsplit(planner.asked[-1][0]).query)["context"] == ["256"]
+    assert parse_qs(urlsplit(planner.asked[-2][0]).query)["context"] == ["256"]
     assert REFUSAL["error"] in run(planner).stdout
+
+
+def test_assumed_changes_come_before_the_plan_and_the_advice_after_it(planner: ScriptedAgent):
+    more = {
+        "assumed": {"assume": ["laptop=ben"], "text": "With ben back, it would fit."},
+        "advice": {"assume": ["laptop=ben", "cable"], "text": "With a cable, it would be faster."},
+        "further_nodes": {BEN: "ben"},
+        "tensor_parallelism": "this model does not allow it",
+    }
+    planner.says("/topology", {"nodes": {ANNA: NODES[ANNA]}})
+    planner.says("/instance/previews", {"previews": [CHOICE], **more})
+
+    shown = " ".join(run_briefly(planner, "--assume", "laptop=ben").stdout.split())
+
+    assert shown.startswith("With ben back, it would fit. Chosen anna 0–3 → ben 4–5")
+    assert "Tensor parallelism: this model does not allow it." in shown
+    assert shown.endswith("it would be faster. For that plan: --assume laptop=ben --assume cable")
+    queries = [parse_qs(urlsplit(each[0]).query) for each in planner.asked[-2:]]
+    assert [(each["assume"], "advise" in each) for each in queries] == [(["laptop=ben"], False), (["laptop=ben"], True)]
 
 
 def test_best_plan_comes_first_and_all_others_are_shown(planner: ScriptedAgent):
@@ -196,7 +215,7 @@ def test_explain_names_assumed_values_first(agent: ScriptedAgent):
 def test_options_are_sent_to_the_planner(planner: ScriptedAgent):
     run(planner, "--objective", "throughput", "--prompt", "4000", "--output", "10", "--layers", "anna=4",
         "--memory-limit", "ben=2GiB")  # fmt: skip
-    asked = parse_qs(urlsplit(planner.asked[-1][0]).query)
+    asked = parse_qs(urlsplit(planner.asked[-2][0]).query)
     assert asked == {
         "model_id": ["tiny"],
         "objective": ["throughput"],
@@ -214,7 +233,7 @@ def test_json_output_is_the_unchanged_response(planner: ScriptedAgent):
 def test_nodes_can_be_named_by_the_end_of_their_ids(planner: ScriptedAgent):
     run(planner, "--nodes", "anna", "--nodes", "Bben", "--exclude", BEN, "--context", "100", "--concurrency", "2")
 
-    asked = parse_qs(urlsplit(planner.asked[-1][0]).query)
+    asked = parse_qs(urlsplit(planner.asked[-2][0]).query)
     assert asked == {
         "model_id": ["tiny"],
         "nodes": [ANNA, BEN],

@@ -133,7 +133,7 @@ def test_a_pull_takes_the_fastest_form_and_keeps_it(machine: Machine):
 def test_a_pull_takes_the_other_form_if_one_is_missing_or_gated(machine: Machine):
     del machine.hub.repositories[GGUF_REPOSITORY]
     assert machine.run("pull", f"{ALIAS}:gguf").exit_code == 1
-    assert f"The other form, {MLX}, is taken instead: {machine.hub.url} has no" in machine.run("pull", ALIAS).stderr
+    assert f"Trying the other form, {MLX}, because {machine.hub.url} has no" in machine.run("pull", ALIAS).stderr
     assert machine.stored() == [MLX]
 
 

@@ -68,6 +68,13 @@ def test_a_node_streams_reports_errors_and_is_ended_only_by_its_starter(home: Pa
         assert completion.text == "".join(pieces) != ""
         assert (completion.finish_reason, completion.completion_tokens) == ("length", 4)
         assert meshinfer.Node(node.url, node.api_key).plan(MODEL).layers == (meshinfer.PlannedLayers("ada", 0, 30),)
+        node.load(node.plan(MODEL, context_tokens=512, nodes=["ada"], layers={"ada": 30}, strategy="pipeline"))
+        (loaded,) = get(node.url, node.api_key, "/instance")["instances"]
+        assert (loaded["state"], loaded["placement"]["context_tokens"], loaded.get("chosen_by_user")) == (
+            "ready",
+            512,
+            True,
+        )
         with pytest.raises(meshinfer.MeshinferError) as refused:
             node.plan(MODEL, context_tokens=8192, concurrency=64)
         assert refused.value.code == "no_room"

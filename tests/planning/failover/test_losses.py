@@ -33,7 +33,7 @@ def test_an_instance_that_fits_nowhere_else_is_lost_with_its_node():
     (lost,) = loss.instances
     assert (lost.instance_id, lost.model_id, lost.free_bytes) == (INSTANCE, MODEL_ID, 7 * GIB)
     assert 8 * GIB < lost.need_bytes < 8 * GIB + 100 * MIB
-    assert lost.explanation == "it needs 8.00 GiB, and 7.00 GiB would be free"
+    assert lost.explanation == "it needs 8.00 GiB even for a context of 256 tokens, and 7.00 GiB would be free"
 
 
 def test_a_paused_node_is_no_substitute():

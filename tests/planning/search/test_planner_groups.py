@@ -10,6 +10,8 @@ from meshinfer.planning.costs.all_reduce import sum_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
+from meshinfer.planning.query import PlanQuery
+from meshinfer.planning.reports.tensor_verdict import tensor_verdict
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
@@ -70,7 +72,7 @@ def test_agents_on_one_machine_form_a_tensor_group_only_on_request():
     nodes = mesh(rank_card("ada", host="same"), rank_card("bea", host="same"), rtt_seconds=0.0001)
     unasked, asked = plan(nodes, LARGE, SMALL, ANYTHING), plan(nodes, LARGE, SMALL, Constraints(strategy="tensor"))
     assert {each.placement.strategy for each in unasked.plans} == {"pipeline"}
-    assert "ada and bea do not run on 2 different machines" in unasked.refusals[-1].explanation
+    assert "nothing within one machine" in tensor_verdict(PlanQuery(nodes, LARGE, SMALL, ANYTHING), unasked)
     assert "2 nodes are the fastest with --strategy tensor" in asked.plans[0].reason
 
 
@@ -93,12 +95,9 @@ def test_impossible_strategy_is_refused_with_the_reason(
     preview = plan(mesh(*nodes), card, SMALL, Constraints(strategy=strategy))
     assert not preview.plans
     assert words in preview.refusals[0].explanation
-    if strategy == "tensor":  # without --strategy the others are compared, and the refusal is still there
-        (unasked,) = [
-            each for each in plan(mesh(*nodes), card, SMALL, ANYTHING).refusals if each.constraint == "tensor"
-        ]
-        assert words in unasked.explanation
-        assert "--strategy" not in unasked.explanation
+    if strategy == "tensor":  # without --strategy, the verdict says so too
+        query = PlanQuery(mesh(*nodes), card, SMALL, ANYTHING)
+        assert not tensor_verdict(query, plan(query.topology, card, SMALL, ANYTHING)).startswith(("used", "possible"))
 
 
 def test_nodes_that_compute_differently_form_no_tensor_group():
@@ -180,7 +179,7 @@ def test_too_few_nodes_for_a_tensor_group_are_named_for_every_channel():
         refused = plan(
             nodes, replace(LARGE, tensor_degrees=(3,)), SMALL, Constraints(strategy="tensor", channel=channel)
         )
-        assert "divided among 3 nodes, but only ada and bea" in refused.refusals[0].explanation
+        assert "divided among exactly 3 nodes, but only ada and bea" in refused.refusals[0].explanation
 
 
 @pytest.mark.parametrize(

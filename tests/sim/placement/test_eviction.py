@@ -180,7 +180,7 @@ def test_a_refusal_counts_the_memory_of_idle_models_as_free() -> None:
         with pytest.raises(NoRoom, match=r"the mesh has 40\.0 MiB free") as caught:
             await ask(cluster, cluster.nodes[0], LARGE)
         assert (caught.value.reason, str(caught.value).count("add a laptop")) == ("memory", 1)
-        assert caught.value.summary.endswith("of memory, and the mesh has 40.0 MiB free")
+        assert caught.value.summary.endswith(" tokens, and the mesh has 40.0 MiB free")
         assert caught.value.do.endswith("or add a laptop")
         assert loaded(cluster.nodes[0]) == {A}
 

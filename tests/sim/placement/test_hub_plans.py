@@ -2,17 +2,19 @@
 
 import random
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 
-from meshinfer.base.errors import BadInput, PeerLost, UnknownModel
+from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.models.catalogue import FORMS
 from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.model_files.hub_models import FoundOnHub
+from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
 from meshinfer.serving.placement.planner_service import PlannerService
 from meshinfer.testing.cards import model_card
 from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
@@ -30,7 +32,7 @@ def planner_of(node: SimNode, answer: Exception | None = None) -> PlannerService
     """The planner of `node`, which reaches a hub itself."""
 
     class Hub:
-        async def get(self, model_id: ModelId) -> FoundOnHub:
+        async def get_or_estimate(self, model_id: ModelId) -> FoundOnHub:
             await trio.lowlevel.checkpoint()
             assert model_id == MODEL
             if answer:
@@ -74,13 +76,37 @@ def test_a_model_with_lost_layers_is_planned_for_a_pull() -> None:
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 3)
 
 
+def test_without_internet_a_model_of_the_catalogue_is_estimated_after_one_attempt(tmp_path: Path) -> None:
+    asked, form = list[ModelId](), FORMS["qwen3-0.6b"][0]
+
+    def describe(model_id: ModelId, *_: object) -> HubModel:
+        asked.append(model_id)
+        raise PeerLost("the hub cannot be reached")
+
+    async def scenario(cluster: Cluster) -> None:
+        node = cluster.nodes[0]
+        nobody: Any = None
+        hub = HubModels(node.transport, nobody, node.mesh.topology, tmp_path, describe)
+        planner = PlannerService(replace(node.serving.this_node, hub_models=hub), node.serving.seats)
+        for _ in range(2):
+            preview = await planner.preview(form.model_id, WORKLOAD, Constraints())
+            assert preview.plans
+            assert preview.download is not None
+            assert preview.download.is_offline
+        assert asked == [form.model_id]
+        with pytest.raises(PeerLost):  # a pull needs the real card
+            await planner.preview(form.model_id, WORKLOAD, Constraints(), pulls=True)
+
+    whole_agents.simulate(Cluster(random.Random(1), memory_bytes=4096 * MIB), scenario, 1)
+
+
 def test_why_a_model_of_the_hub_is_not_planned() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
         with pytest.raises(BadInput, match=r"^it cannot run$"):
             await planner_of(node, BadInput("it cannot run")).preview(MODEL, WORKLOAD, Constraints())
         offline = planner_of(node, PeerLost("the hub cannot be reached"))
-        with pytest.raises(UnknownModel, match=r"no node has.*cannot be reached.*models pull owner/model"):
+        with pytest.raises(PeerLost, match=r"no node has.*cannot be reached.*Connect a laptop"):
             await offline.preview(MODEL, WORKLOAD, Constraints())
 
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 1)

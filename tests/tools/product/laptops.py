@@ -216,7 +216,7 @@ class SimHousehold(Cluster):
 
     async def start(self, name: str, home: Path) -> SimNode:
         node = await super().start(name, home)
-        app = _app_of(node)
+        app = app_of(node)
         if laptop := next((each for each in self.laptops if each.node.home == home), None):
             laptop.node, laptop.app, laptop.is_up = node, app, True
         else:
@@ -252,7 +252,7 @@ class SimHousehold(Cluster):
         self.crash(laptop)
 
 
-def _app_of(node: SimNode) -> ASGIApp:
+def app_of(node: SimNode) -> ASGIApp:
     this_node, (directory, text) = node.serving.this_node, shared_text()
 
     async def text_directory(_: ModelId) -> Path:

@@ -7,6 +7,9 @@
 $ErrorActionPreference = 'Stop'
 $kit = if ($KitAddress) { $KitAddress } else { $PSScriptRoot }
 $again = 'Write the kit again with `meshinfer share --to FOLDER`, which repairs it.'
+$policy = Get-ItemProperty 'HKLM:\SYSTEM\CurrentControlSet\Control\CI\Policy' -ErrorAction SilentlyContinue
+$mayBlock = $policy.VerifiedAndReputablePolicyState -eq 1 # Smart App Control
+$needs = if ($mayBlock) { '' } else { 'meshinfer needs Windows 10 or 11 on x64, or Windows 11 on Arm.' }
 
 function Get-Digest([byte[]]$Content) {
     [BitConverter]::ToString([Security.Cryptography.SHA256]::Create().ComputeHash($Content)).Replace('-', '').ToLower()
@@ -40,11 +43,12 @@ function Find-KitFile([string]$Listing, [string]$Role) {
     $Matches[1], $Matches[2]
 }
 
-function Test-Python([string]$Python) {
+# Why this Python does not run, or nothing.
+function Get-Failure([string]$Python) {
     $ErrorActionPreference = 'Continue' # Windows PowerShell takes a program's standard error for an error
-    if (-not [IO.File]::Exists($Python)) { return $false }
-    try { $null = & $Python -I -c 'import ssl, venv' 2>$null } catch { return $false }
-    $LASTEXITCODE -eq 0
+    if (-not [IO.File]::Exists($Python)) { return 'it is missing' }
+    try { $said = & $Python -I -c 'import ssl, venv' 2>&1 } catch { return $_.Exception.Message }
+    if ($LASTEXITCODE -ne 0) { "exit code $LASTEXITCODE $($said | Select-Object -Last 1)".Trim() }
 }
 
 $scratch, $failed = '', $true
@@ -62,7 +66,7 @@ try {
     $digest, $path = Find-KitFile $listing 'python'
     $archive, $folder = (Copy-KitFile $path $digest), [IO.Path]::Combine($app, "python-$($digest.Substring(0, 12))")
     $python = [IO.Path]::Combine($folder, 'python.exe')
-    if (-not (Test-Python $python)) {
+    if (Get-Failure $python) {
         Write-Host "Unpacking Python into $folder"
         Add-Type -AssemblyName System.IO.Compression.FileSystem
         # Not into a folder that is renamed afterwards: a virus scanner would still hold its files open.
@@ -75,7 +79,7 @@ try {
                 [IO.Compression.ZipFileExtensions]::ExtractToFile($entry, $file, $true)
             }
         } finally { $zip.Dispose() }
-        if (-not (Test-Python $python)) { throw "$python does not run here. meshinfer needs Windows 10 or 11 on x64, or Windows 11 on Arm." }
+        if ($why = Get-Failure $python) { throw "$python does not run here ($why). $needs" }
     }
 
     $digest, $path = Find-KitFile $listing 'program'
@@ -91,6 +95,10 @@ try {
     Write-Host $_.Exception.GetBaseException().Message -ForegroundColor Red
 } finally {
     if ($scratch) { Remove-Item -LiteralPath $scratch -Recurse -Force -ErrorAction SilentlyContinue }
+}
+if ($mayBlock) { # also after a success, because it may block the new meshinfer.exe
+    Write-Host ('Smart App Control is on, and may block the unsigned programs of meshinfer. If one does not start, ' +
+        'switch it off in Windows Security, under App & browser control, and run this again.') -ForegroundColor Yellow
 }
 # Under `iex`, `exit` would close the user's terminal.
 if ($PSCommandPath -and -not $KitAddress) { exit [int]$failed }

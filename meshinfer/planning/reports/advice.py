@@ -1,0 +1,170 @@
+"""Finds the changes to a mesh that would make a model faster, or make it fit, and words their effect. Pure.
+
+A search here takes only the planner's best plan, without the rules that keep a cut or leave room for a context. So its
+results are candidates: the caller confirms one with a whole preview, and reports that preview's figures.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from meshinfer.base.units import MIB, format_list, format_rate, format_seconds
+from meshinfer.planning.changes import Cable, Change, FurtherLaptop, MoreMemory, with_changes
+from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.planner import best_plan, plan_for
+from meshinfer.planning.query import PlanQuery
+from meshinfer.topology.card import NodeCard
+
+Changes = tuple[Change, ...]
+OFFERABLE_SHARE = 0.8
+"""The most of its memory that a laptop is advised to offer. The system needs the rest, and few laptops take more RAM."""
+MOST_TRIED = 5
+"""How many laptops are tried with more memory, and how many absent ones. Each costs a search."""
+NEAR_BEST = 1.05
+"""The advised memory is the least with which a request takes at most this multiple of its time with all memory."""
+
+
+def to_speed_up(
+    queries: Sequence[PlanQuery], now: Plan, away: Sequence[FurtherLaptop]
+) -> Iterator[tuple[float, Changes]]:
+    """Yield the changes that promise a clearly faster plan than `now`, with their gains, the largest first.
+
+    `queries` are what a load asks for, in its order: the first that fits counts.
+    """
+    topology = queries[0].topology
+
+    def planned(*changes: Change) -> Plan | None:
+        return next(filter(None, (_best(each, changes) for each in queries)), None)
+
+    def gain_with(*changes: Change) -> float:
+        return gain(now, then) if (then := planned(*changes)) else 0.0
+
+    tried: list[Change] = [*away[:MOST_TRIED], FurtherLaptop.bought(topology, queries[0].card)]
+    tried += (MoreMemory.on(topology, each.node_id, _reach(queries[0], each)) for each in _with_reach(queries[0]))
+    found = [(gain_with(each), each) for each in tried]
+    wired = planned(Cable.between(topology, [*topology.by_id])) if topology.nodes[1:] else None
+    if wired and wired.placement.node_ids[1:]:
+        found.insert(0, (gain(now, wired), Cable.between(topology, wired.placement.node_ids)))
+    for factor, change in sorted(found, key=lambda each: -each[0]):
+        if not is_clear(factor):
+            return
+        if isinstance(change, MoreMemory):
+            more = partial(MoreMemory.on, topology, change.node_id)
+            sizes = _sizes(queries[0], change.more_bytes)
+            least = bisect_left(sizes[:-1], True, key=lambda size: NEAR_BEST * gain_with(more(size)) >= factor)
+            yield factor, (more(sizes[least]),)
+        else:
+            yield factor, (change,)
+
+
+def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop]) -> Iterator[Changes]:
+    """Yield changes with which `query` fits, the smallest first: a laptop's return, more memory, a new laptop."""
+    topology, nodes = query.topology, _with_reach(query)
+    yield from ((each,) for each in away[:MOST_TRIED] if _best(query, (each,)))
+
+    def spread(order: Sequence[NodeCard], size: int) -> Changes:
+        """Fill each laptop before the next, so that few people must close programs."""
+        if not (order and size > 0):
+            return ()
+        more_bytes = min(size, _reach(query, order[0]))
+        return MoreMemory.on(topology, order[0].node_id, more_bytes), *spread(order[1:], size - more_bytes)
+
+    def smallest(sizes: range, changes: Callable[[int], Changes]) -> int:
+        if not (sizes and _best(query, changes(sizes[-1]))):
+            return 0
+        return sizes[bisect_left(sizes[:-1], True, key=lambda size: bool(_best(query, changes(size))))]
+
+    # Layers are whole, so the amount depends on the laptop that gets it.
+    most_bytes, best = sum(_reach(query, each) for each in nodes), ()
+    for first in nodes:
+        order = [first, *(each for each in nodes if each is not first)]
+        if size := smallest(_sizes(query, most_bytes), partial(spread, order)):
+            most_bytes, best = size - 1, spread(order, size)
+        elif not best:
+            break
+    if best:
+        yield best
+    if len(away) > 1 and _best(query, together := tuple(away[:MOST_TRIED])):
+        yield together
+
+    def bought(size: int) -> Changes:
+        return (FurtherLaptop.bought(topology, query.card, size),)
+
+    alone = _best(query, bought(2**50))
+    if alone and (size := smallest(_sizes(query, 2 * sum(each.need_bytes for each in alone.memory)), bought)):
+        yield bought(size)
+
+
+def _best(query: PlanQuery, changes: Sequence[Change]) -> Plan | None:
+    query = replace(query, topology=with_changes(query.topology, changes), running=None)
+    asked = query.constraints
+    if query.card.embedder or query.workload.objective != "latency" or asked.strategy or asked.channel:
+        return next(iter(plan_for(query).plans), None)
+    return best_plan(query.within_memory_limits())
+
+
+def _step(query: PlanQuery) -> int:
+    """The unit of advised memory: a power of two near a hundredth of the weights, at most half a GiB."""
+    return min(512 * MIB, max(MIB, 1 << (query.card.least_weight_bytes // 128).bit_length()))
+
+
+def _sizes(query: PlanQuery, most_bytes: int) -> range:
+    return range(_step(query), most_bytes + 1, _step(query))
+
+
+def _reach(query: PlanQuery, node: NodeCard) -> int:
+    """How much more memory a node could offer, if its programs were closed or its limit were raised."""
+    most_bytes = int(OFFERABLE_SHARE * node.memory_total_bytes)
+    if node.memory_ceiling_bytes > node.memory_usable_bytes:
+        most_bytes = min(most_bytes, node.memory_ceiling_bytes)
+    return max(0, most_bytes - node.memory_usable_bytes) // _step(query) * _step(query)
+
+
+def _with_reach(query: PlanQuery) -> list[NodeCard]:
+    nodes = (each for each in query.allowed_nodes if not each.takes_nothing and _reach(query, each))
+    return sorted(nodes, key=lambda each: -_reach(query, each))[:MOST_TRIED]
+
+
+def gain(now: Plan, then: Plan) -> float:
+    """How many times as fast `then` is. Times are per token, because a small KV pool shortens the typical request."""
+
+    def seconds(plan: Plan) -> float:
+        assert plan.prediction is not None
+        requests = plan.prediction.concurrency if plan.prediction.objective == "throughput" else 1
+        return plan.objective_seconds / (requests * (plan.prediction.prompt_tokens + plan.prediction.output_tokens))
+
+    return seconds(now) / seconds(then)
+
+
+def is_clear(factor: float) -> bool:
+    """Whether a gain exceeds the error of predictions."""
+    return worth_moving(factor, 1.0)
+
+
+def effect(changes: Sequence[Change], before: Preview, after: Preview) -> str:
+    """One sentence that compares the previews without and with `changes`."""
+    given = f"With {format_list(each.text for each in changes)}"
+    if not after.plans:
+        return f"{given}, the model would {'' if before.plans else 'still '}not fit."
+    then = after.plans[0]
+    new, tokens = then.prediction, then.placement.pool_tokens
+    assert new is not None
+    rate, is_embedder = format_rate(new.tokens_per_second_alone), then.placement.embedder
+    if not before.plans:
+        figures = "" if is_embedder else f": about {rate} tokens/s, and a context of {tokens:,} tokens"
+        return f"{given}, the model would fit{figures}."
+    now = before.plans[0]
+    old, factor = now.prediction, gain(now, then)
+    assert old is not None
+    verdict = f"{factor:.1f} times as fast" if is_clear(factor) or is_clear(1 / factor) else "about as fast"
+    figures = (
+        (rate, format_rate(old.tokens_per_second_alone), "{} instead of {} tokens/s"),
+        (format_seconds(new.ttft_seconds), format_seconds(old.ttft_seconds), "a first token after {} instead of {}"),
+        (f"{tokens:,}", f"{now.placement.pool_tokens:,}", "a context of {} instead of {} tokens"),
+    )
+    listed = ", ".join(text.format(one, other) for one, other, text in figures if one != other and not is_embedder)
+    return f"{given}, a request would be {verdict}{listed and ': '}{listed}."
