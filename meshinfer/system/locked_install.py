@@ -29,10 +29,11 @@ from urllib.parse import unquote, urlsplit
 
 LOCK = Path(__file__).with_name("requirements.txt")
 
-_PIP = (sys.executable, "-I", "-m", "pip", "--disable-pip-version-check", "install")
+_PIP = (sys.executable, "-I", "-m", "pip", "--disable-pip-version-check")
 _UV = (sys.executable, "-I", "-m", "uv", "--no-config", "pip", "install", "--python", sys.executable)
 _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
 _UV_ENTRY = re.compile(r"^uv==(\S+).*(\n +--hash.*)*", re.MULTILINE)
+_MLX_ENTRY = re.compile(r"^mlx(?:-metal)?==.*(?:\n +--hash.*)*", re.MULTILINE)
 _UNAVAILABLE = re.compile(r"No matching distribution|ResolutionImpossible")
 """pip's errors for a version that it cannot get."""
 
@@ -58,11 +59,16 @@ def install(project: list[str], lock: Path) -> bool:
     `project` holds the pip or uv arguments for meshinfer itself.
     """
     options, text = _pip_options(), lock.read_text(encoding="utf-8")
-    if not (options and options.no_index):
-        if options and _uv_can_follow(options) and _ensure_uv(text) and _with_uv(project, lock, options):
-            return True
+    has_index = not (options and options.no_index)
+    if has_index and options and _uv_can_follow(options) and _ensure_uv(text) and _with_uv(project, lock, options):
+        return True
+    return _with_pip(project, text, has_index=has_index) and (not needs_macos_update() or _replace_mlx(text))
+
+
+def _with_pip(project: list[str], lock: str, *, has_index: bool) -> bool:
+    if has_index:
         _say("Installing with pip, which takes a few minutes")
-        if not (errors := _pip_locked(_UV_ENTRY.sub("", text))):
+        if not (errors := _pip_locked(_UV_ENTRY.sub("", lock))):
             return not _pip("--no-deps", "--force-reinstall", *project)
         if not _UNAVAILABLE.search(errors):
             return False
@@ -71,6 +77,16 @@ def install(project: list[str], lock: Path) -> bool:
         return False
     # Force a reinstall: pip skips a wheel whose version is installed, even if its files differ.
     return not (project[-1].endswith(".whl") and _pip("--no-deps", "--force-reinstall", *project))
+
+
+def _replace_mlx(lock: str) -> bool:
+    """Install MLX's wheels for an older macOS. Only `pip download` can choose a platform, so this takes two steps."""
+    _say(f"Installing MLX's build for macOS {macos_for_wheels()}, because that for macOS 26 needs 26.2")
+    with tempfile.TemporaryDirectory() as wheels:
+        options = f"--platform=macosx_{macos_for_wheels()}_0_arm64", "--only-binary=:all:", f"--dest={wheels}"
+        if _pip_locked("\n".join(_MLX_ENTRY.findall(lock)), *options, command="download"):
+            return False
+        return not _pip("--no-deps", "--force-reinstall", *map(str, Path(wheels).glob("*.whl")))
 
 
 def _pip_options() -> Any:
@@ -147,16 +163,17 @@ def _existing(places: list[str]) -> list[str]:
     return [each for each, path in zip(places, paths, strict=True) if "://" in path or Path(path).exists()]
 
 
-def _pip_locked(entries: str, *arguments: str) -> str:
-    """Install these lock file entries with pip, verifying their hashes. Return pip's errors, or "" on success."""
+def _pip_locked(entries: str, *arguments: str, command: str = "install") -> str:
+    """Pass these lock file entries to pip, which verifies their hashes. Return pip's errors, or "" on success."""
     with tempfile.TemporaryDirectory() as scratch:
         (file := Path(scratch, "requirements.txt")).write_text(entries, encoding="utf-8")
-        return _pip(*arguments, "--require-hashes", "--no-deps", "--requirement", str(file))
+        return _pip(*arguments, "--require-hashes", "--no-deps", "--requirement", str(file), command=command)
 
 
-def _pip(*arguments: str) -> str:
-    """Run `pip install`, showing its progress and login prompts. Return its errors, or "" on success."""
-    with subprocess.Popen([*_PIP, *arguments], stdout=2, stderr=subprocess.PIPE, text=True, errors="replace") as pip:
+def _pip(*arguments: str, command: str = "install") -> str:
+    """Run pip, showing its progress and login prompts. Return its errors, or "" on success."""
+    words = [*_PIP, command, *arguments]
+    with subprocess.Popen(words, stdout=2, stderr=subprocess.PIPE, text=True, errors="replace") as pip:
         errors = ""
         for line in pip.stderr or ():
             _say(line.rstrip())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+import platform
 import shutil
 import ssl
 import subprocess
@@ -147,3 +148,31 @@ def test_a_wrong_hash_ends_the_installation(laptop: Laptop) -> None:
 def test_offline_pip_installs_from_a_folder(laptop: Laptop) -> None:
     settings = f"[install]\nno-index = true\nfind-links = {laptop.index / 'library'}"
     assert laptop.install(settings) == (0, {"library": "2 pip", "meshinfer": "9 pip"})
+
+
+def test_below_macos_26_2_pip_installs_the_older_mlx(laptop: Laptop, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder, entries = laptop.root / "wheels", ""
+    for name in ("mlx", "mlx_metal"):
+        entries += f"{name.replace('_', '-')}==1"
+        for release in (15, 26):  # with the tag `any`, pip installs both here, and prefers the higher build number
+            wheel = write_wheel(folder, name, "1", f"Summary: {release}\n")
+            entries += f" \\\n    --hash=sha256:{hashlib.sha256(wheel.read_bytes()).hexdigest()}"
+            wheel.rename(folder / f"{name}-1-{release}-py3-none-macosx_{release}_0_arm64.any.whl")
+        entries += "\n"
+    (lock := laptop.root / "lock.txt").write_text(entries)
+    project = write_wheel(laptop.root, "meshinfer", "9", "Requires-Dist: mlx\nRequires-Dist: mlx-metal\n")
+    for name, value in {
+        "CONFIG_FILE": os.devnull,
+        "NO_INDEX": "1",
+        "FIND_LINKS": str(folder),
+        "CONSTRAINT": "",
+    }.items():
+        monkeypatch.setenv(f"PIP_{name}", value)
+    monkeypatch.setattr(locked_install, "_PIP", (str(laptop.root / "env/bin/python"), "-I", "-m", "pip"))
+    monkeypatch.setattr(locked_install, "needs_macos_update", lambda: True)
+    monkeypatch.setattr(platform, "release", lambda: "25.1.0")
+
+    assert locked_install.install([str(project)], lock)
+
+    found = metadata.distributions(path=[str(laptop.packages)])
+    assert [each.metadata["Summary"] for each in found if each.name.startswith("mlx")] == ["15", "15"]
