@@ -335,7 +335,11 @@ def error_of(body: Any, status: int) -> MeshinferError:
     kind = ERRORS_BY_CODE.get(str(fields.get("code")), MeshinferError)
     # The message ends with the remedy. Strip it, because `str(error)` appends it again.
     advice = str(MeshinferError("", do=do))
-    return kind(message.removesuffix(advice).rstrip("."), do=do, **facts_in(fields))
+    what, facts = message.removesuffix(advice).rstrip("."), facts_in(fields)
+    # Without a summary of its own, an error repeats its cause there. Showing only that would hide the valid values.
+    if what.startswith(f"{facts.get('summary', '').removesuffix('.')}; expected "):
+        facts.pop("summary", None)
+    return kind(what, do=do, **facts)
 
 
 def explain(error: httpx.HTTPError | httpx.InvalidURL, url: str) -> MeshinferError:

@@ -7,6 +7,9 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 from typer.testing import CliRunner
 
+from meshinfer.api.errors import openai_body
+from meshinfer.base.errors import BadInput
+from meshinfer.cli.agent_client import error_of
 from meshinfer.cli.app import app
 from meshinfer.cli.commands.plan import told_once
 from tests.cli.scripted_agent import ScriptedAgent
@@ -83,6 +86,12 @@ def test_a_refusal_is_short_and_counts_the_shortest_context_as_a_request_does(pl
     assert run_briefly(planner).stdout.splitlines()[1:] == ["tiny needs 9 GiB.", "Add a laptop."]
     assert parse_qs(urlsplit(planner.asked[-2][0]).query)["context"] == ["256"]
     assert REFUSAL["error"] in run(planner).stdout
+
+
+def test_the_short_form_of_a_refused_value_names_the_valid_ones():
+    refused = BadInput("'memory=8GiB' cannot be assumed", expected="memory=NODE+SIZE")
+
+    assert error_of(openai_body(refused), 400).summary.endswith("cannot be assumed; expected memory=NODE+SIZE")
 
 
 def test_assumed_changes_come_before_the_plan_and_the_advice_after_it(planner: ScriptedAgent):
