@@ -137,7 +137,7 @@ function how({ sharding, instance_meta: channel, seats }) {
 }
 
 function Download({ download: { file_bytes: size, seconds: time, bytes_per_second: rate, rate_is: source, is_offline: isOffline } }) {
-  if (isOffline) return html`<p>The download of about ${bytes(size)} needs the internet. This plan is an estimate.</p>`;
+  if (isOffline) return html`<p>The download of about ${bytes(size)} needs the internet, with access to the hub. This plan is an estimate.</p>`;
   return html`<p>The download has ${bytes(size)} and takes about ${seconds(time)}${source === "assumed" && ` at ${bytes(rate)}/s`}.</p>`;
 }
 

@@ -393,7 +393,9 @@ def downloads(download: DownloadAnswer | None, fetches: Sequence[FetchAnswer], n
     lines: list[str] = []
     if download and download.get("is_offline"):
         size = format_bytes(download["file_bytes"])
-        lines.append(f"Not here yet: the download of about {size} needs the internet. This plan is an estimate.")
+        lines.append(
+            f"Not here yet: the download of about {size} needs the internet, with access to the hub. This plan is an estimate."
+        )
     elif download:
         rate = f"{format_rate(download['bytes_per_second'] * 8 / 1e6)} Mbit/s"
         kind = {"measured": "as last time", "assumed": "assumed, see --download-rate"}.get(download["rate_is"])

@@ -91,6 +91,7 @@ def refused(status: int, headers: Mapping[str, str], repository: str, text: str 
         return BadInput(
             f"{repository} is not allowed here{f' ({text})' if text else ''}: a proxy or mirror refuses it, not the hub",
             do=f"ask its administrators, or {ELSEWHERE}",
+            reason="proxy",
         )
     if code == "GatedRepo":
         return BadInput(
@@ -127,6 +128,7 @@ def refused(status: int, headers: Mapping[str, str], repository: str, text: str 
         return BadInput(
             "the proxy requires a user name and a password",
             do="set HTTPS_PROXY=http://NAME:PASSWORD@HOST:PORT and pull again",
+            reason="proxy",
         )
     if status in BUSY:
         seconds = asked_pause(headers, 0.0)

@@ -100,8 +100,9 @@ class HubModels:
             return known
         try:
             return await self.get(model_id)
-        except (PeerLost, DeadlineExceeded):
-            if (form := form_with_id(model_id)) is None:
+        except MeshinferError as error:
+            is_cut_off = isinstance(error, PeerLost | DeadlineExceeded) or error.reason == "proxy"
+            if not is_cut_off or (form := form_with_id(model_id)) is None:
                 raise
         card = await trio.to_thread.run_sync(lambda: form.card)
         model = HubModel(card, HubDownload(model_id, "unknown", form.size_bytes, is_offline=True))

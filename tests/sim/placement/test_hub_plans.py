@@ -12,6 +12,7 @@ from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.models.catalogue import FORMS
+from meshinfer.models.sources.hub_errors import refused
 from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.workload import Constraints
 from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
@@ -76,12 +77,17 @@ def test_a_model_with_lost_layers_is_planned_for_a_pull() -> None:
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 3)
 
 
-def test_without_internet_a_model_of_the_catalogue_is_estimated_after_one_attempt(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "error", [PeerLost("the hub cannot be reached"), refused(403, {}, "a/b"), refused(407, {}, "a/b")]
+)
+def test_without_the_hub_a_model_of_the_catalogue_is_estimated_after_one_attempt(
+    tmp_path: Path, error: Exception
+) -> None:
     asked, form = list[ModelId](), FORMS["qwen3-0.6b"][0]
 
     def describe(model_id: ModelId, *_: object) -> HubModel:
         asked.append(model_id)
-        raise PeerLost("the hub cannot be reached")
+        raise error
 
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
@@ -94,7 +100,7 @@ def test_without_internet_a_model_of_the_catalogue_is_estimated_after_one_attemp
             assert preview.download is not None
             assert preview.download.is_offline
         assert asked == [form.model_id]
-        with pytest.raises(PeerLost):  # a pull needs the real card
+        with pytest.raises(type(error)):  # a pull needs the real card
             await planner.preview(form.model_id, WORKLOAD, Constraints(), pulls=True)
 
     whole_agents.simulate(Cluster(random.Random(1), memory_bytes=4096 * MIB), scenario, 1)
