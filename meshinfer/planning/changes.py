@@ -1,4 +1,4 @@
-"""Changes to a mesh that a plan can assume: a cable, more memory, or a further laptop. Pure.
+"""Changes to a mesh that a plan can assume: a cable, more memory, closed programs, or a further laptop. Pure.
 
 Each change rewrites the topology, and the planner runs as usual. `spec` is the change as `--assume` takes it, and `text`
 completes "With …".
@@ -102,6 +102,25 @@ def _offering(node: NodeCard, usable_bytes: int) -> NodeCard:
 
 
 @dataclass(frozen=True, slots=True)
+class ClosedPrograms:
+    """No other program uses the processors of some nodes."""
+
+    node_ids: tuple[NodeId, ...]
+    spec: str
+    text: str
+
+    @classmethod
+    def on(cls, topology: Topology, node_ids: Sequence[NodeId]) -> ClosedPrograms:
+        ordered = tuple(sorted(node_ids, key=topology.called))
+        spec = f"idle={','.join(_typed(topology, each) for each in ordered)}"
+        return cls(ordered, spec, f"the busy programs on {names(topology, ordered)} closed")
+
+    def applied(self, topology: Topology) -> Topology:
+        nodes = (replace(each, load=0.0) if each.node_id in self.node_ids else each for each in topology.nodes)
+        return Topology.of(nodes, topology.links)
+
+
+@dataclass(frozen=True, slots=True)
 class FurtherLaptop:
     """A laptop that returns or is bought. Where it has no `links`, it gets the mesh's median link."""
 
@@ -153,7 +172,7 @@ class FurtherLaptop:
         return Topology.of((*others, self.card), links.values())
 
 
-Change = Cable | MoreMemory | FurtherLaptop
+Change = Cable | MoreMemory | ClosedPrograms | FurtherLaptop
 
 
 def with_changes(topology: Topology, changes: Sequence[Change]) -> Topology:

@@ -97,7 +97,7 @@ class PreviewQuery(PlaceOptions):
     download_rate: str | None = None
     """The rate to assume when predicting the download time, such as `50MB/s`."""
     assume: list[str] = []
-    """Plan as if the mesh had changed: `cable`, `cable=ada,ben`, `memory=ada+8GiB`, `laptop=16GiB` or `laptop=ben`."""
+    """Changes to assume: `cable`, `cable=ada,ben`, `memory=ada+8GiB`, `idle=ada`, `laptop=16GiB` or `laptop=ben`."""
     advise: bool = False
     """Also search for the change that would help most. That takes about three times as long as the preview."""
 

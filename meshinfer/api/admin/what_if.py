@@ -18,7 +18,7 @@ from meshinfer.api.http.validation import as_parameter
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.base.units import MIB, parse_bytes
-from meshinfer.planning.changes import Cable, Change, FurtherLaptop, MoreMemory, with_changes
+from meshinfer.planning.changes import Cable, Change, ClosedPrograms, FurtherLaptop, MoreMemory, with_changes
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.reports import advice
@@ -30,7 +30,7 @@ from meshinfer.wire.messages import Place
 MOST_CHANGES = 16
 MOST_CONFIRMED = 3
 """How many candidates for the advice get a whole preview. Usually the first one holds."""
-_FORMS = "cable, cable=NODE,NODE, memory=NODE+SIZE, laptop=SIZE, or laptop=NODE for one that is away"
+_FORMS = "cable, cable=NODE,NODE, memory=NODE+SIZE, idle=NODE, laptop=SIZE, or laptop=NODE for one that is away"
 
 
 class ChangedPreview(NamedTuple):
@@ -122,14 +122,16 @@ def _gain(before: ChangedPreview, after: ChangedPreview) -> float | None:
 
 def _parse(spec: str, topology: Topology, card: ModelCard, away: Sequence[FurtherLaptop]) -> Change:
     kind, _, value = spec.partition("=")
-    if kind == "cable":
-        node_ids = {_present(each, topology) for each in value.split(",")} if value else topology.by_id.keys()
+    if kind in {"cable", "idle"}:
+        node_ids = {_present(each, topology, away) for each in value.split(",")} if value else topology.by_id.keys()
+        if kind == "idle":
+            return ClosedPrograms.on(topology, [*node_ids])
         if len(node_ids) < 2:
             raise BadInput("a cable needs two laptops", do="name two, or also assume laptop=SIZE")
         return Cable.between(topology, [*node_ids])
     if kind == "memory" and "+" in value:
         node, _, size = value.rpartition("+")
-        return MoreMemory.on(topology, _present(node, topology), _parse_size(size))
+        return MoreMemory.on(topology, _present(node, topology, away), _parse_size(size))
     if kind != "laptop" or not value:
         raise BadInput(f"{spec[:64]!r} cannot be assumed", expected=_FORMS)
     absent = {each.card.node_id: each for each in away}
@@ -145,11 +147,14 @@ def _parse(spec: str, topology: Topology, card: ModelCard, away: Sequence[Furthe
     return FurtherLaptop.bought(topology, card, _parse_size(value))
 
 
-def _present(text: str, topology: Topology) -> NodeId:
+def _present(text: str, topology: Topology, away: Sequence[FurtherLaptop]) -> NodeId:
     names = {each.node_id: each.name for each in topology.nodes}
     if len(found := nodes_named(text, names)) != 1:
+        absent = {each.card.node_id: each.card.name for each in away}
+        if not found and (gone := nodes_named(text, absent)):
+            raise BadInput(f"{absent[gone[0]]} is away", do=f"also assume laptop={absent[gone[0]]}")
         what = f"{len(found)} laptops are called {text!r}" if found else f"no laptop here is called {text[:64]!r}"
-        raise BadInput(what, do=f"name one of {', '.join(sorted(names.values())[:8])}, or also assume laptop=NODE")
+        raise BadInput(what, do=f"name one of {', '.join(sorted(names.values())[:8])}")
     return found[0]
 
 

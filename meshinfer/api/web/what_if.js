@@ -20,6 +20,7 @@ export function Assume({ assumed, away, onChange }) {
         <option value="">…</option>
         ${!assumed.includes("cable") && html`<option value="cable">cables between the laptops</option>`}
         ${nodes.map(([id, { name }]) => html`<option value=${`memory=${id}+`}>more memory on ${name}</option>`)}
+        <option value="idle">the busy programs closed</option>
         ${away.filter((name) => !assumed.includes(`laptop=${name}`)).map((name) => html`<option value=${`laptop=${name}`}>${name} back</option>`)}
         <option value="laptop=">another laptop</option>
       </select>

@@ -71,8 +71,9 @@ def plan(
         typer.Option(
             "--assume",
             metavar="CHANGE",
-            help="Plan as if you had changed something: `cable`, `cable=ada,ben`, `memory=ada+8GiB`, `laptop=16GiB` "
-            "(a new one that offers so much), or `laptop=ben` (one that is away). May be repeated.",
+            help="Plan as if you had changed something: `cable`, `cable=ada,ben`, `memory=ada+8GiB`, `idle=ada` "
+            "(its busy programs are closed), `laptop=16GiB` (a new one that offers so much), "
+            "or `laptop=ben` (one that is away). May be repeated.",
         ),
     ] = None,
     context: ContextOption = None,
@@ -224,7 +225,8 @@ def plan(
             verbose=verbose,
         )
         out.print(shown, crop=False)
-        if (has_several or verbose) and (verdict := answer.get("tensor_parallelism")):
+        is_refused = bool(strategy) and answer["previews"][0]["error"] is not None  # the refusal has said why
+        if (has_several or verbose) and not is_refused and (verdict := answer.get("tensor_parallelism")):
             out.print("", Paragraph(f"Tensor parallelism: {verdict}."), sep="\n", crop=False)
         if slow := remark_lines([each for each in answer.get("remarks", ()) if each["is_slow"]]):
             lines = (Paragraph(with_home(line, home)) for line in slow)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from meshinfer.base.units import MIB, format_list, format_rate, format_seconds
-from meshinfer.planning.changes import Cable, Change, FurtherLaptop, MoreMemory, with_changes
+from meshinfer.planning.changes import Cable, Change, ClosedPrograms, FurtherLaptop, MoreMemory, with_changes
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.planner import best_plan, plan_for
@@ -43,9 +43,18 @@ def to_speed_up(
     def gain_with(*changes: Change) -> float:
         return gain(now, then) if (then := planned(*changes)) else 0.0
 
-    tried: list[Change] = [*away[:MOST_TRIED], FurtherLaptop.bought(topology, queries[0].card)]
+    tried: list[Change] = [*away[:MOST_TRIED]]
     tried += (MoreMemory.on(topology, each.node_id, _reach(queries[0], each)) for each in _with_reach(queries[0]))
     found = [(gain_with(each), each) for each in tried]
+    busy, closing = [each.node_id for each in queries[0].allowed_nodes if each.slowdown > 1], 1.0
+    quiet = planned(ClosedPrograms.on(topology, busy)) if busy else None
+    if quiet and (used := [each for each in busy if each in quiet.placement.node_ids]):
+        closing = max(1.0, gain(now, quiet))
+        found.append((closing, ClosedPrograms.on(topology, used)))
+    # A new laptop is assumed idle. Nobody should buy one for what closing programs gains.
+    bought = FurtherLaptop.bought(topology, queries[0].card)
+    if is_clear((buying := gain_with(bought)) / closing):
+        found.append((buying, bought))
     wired = planned(Cable.between(topology, [*topology.by_id])) if topology.nodes[1:] else None
     if wired and wired.placement.node_ids[1:]:
         found.insert(0, (gain(now, wired), Cable.between(topology, wired.placement.node_ids)))

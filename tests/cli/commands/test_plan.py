@@ -94,6 +94,13 @@ def test_the_short_form_of_a_refused_value_names_the_valid_ones():
     assert error_of(openai_body(refused), 400).summary.endswith("cannot be assumed; expected memory=NODE+SIZE")
 
 
+def test_a_refused_strategy_is_explained_once(planner: ScriptedAgent):
+    planner.says("/instance/previews", {"previews": [REFUSAL], "tensor_parallelism": "not possible here"})
+
+    assert "not possible here" in run_briefly(planner).stdout
+    assert "not possible here" not in run_briefly(planner, "--strategy", "tensor").stdout
+
+
 def test_assumed_changes_come_before_the_plan_and_the_advice_after_it(planner: ScriptedAgent):
     more = {
         "assumed": {"assume": ["laptop=ben"], "text": "With ben back, it would fit."},

@@ -114,6 +114,20 @@ def test_the_advice_gains_what_it_says_until_nothing_would_help() -> None:
     play(1, [SimLaptop(16, 5 * GIB)] * 2, LinkSpeed(0.02, 5e6, SOFTWARE_SECONDS), scenario)
 
 
+def test_closing_programs_is_advised_before_buying_a_laptop() -> None:
+    async def scenario(home: PlanningHousehold) -> None:
+        announce = home.nodes[0].serving.this_node.announce
+        announce(load=1.0, cpu_cores=8, computes_float32=True, keeps_weights=True)
+        before = await home.plan(advise=True)
+        assert before["advice"]["assume"] == ["idle=node0"]
+        assumed = await home.plan(assume="idle")
+        announce(load=0.0)
+        await trio.sleep(10)
+        assert assumed["previews"][0]["prediction"] == (await home.plan())["previews"][0]["prediction"]
+
+    play(1, [SimLaptop(0.2, 32 * GIB)], WIFI, scenario)
+
+
 def test_a_change_that_cannot_be_assumed_is_refused_with_the_reason() -> None:
     reasons = {
         "wifi": "cable=NODE,NODE",
@@ -122,12 +136,15 @@ def test_a_change_that_cannot_be_assumed_is_refused_with_the_reason() -> None:
         "memory=node0+1": "too little",
         "laptop=node0": "here already",
         "laptop=ben": "has not seen",
+        "memory=node1+1GiB": "node1 is away. Also assume laptop=node1",
     }
 
     async def scenario(home: PlanningHousehold) -> None:
+        home.kill(home.nodes[1])
+        await trio.sleep(60)
         for change, reason in reasons.items():
             reply = await home.get("/instance/previews", model_id=MODEL.model_id, assume=change)
             assert (reply.status, reply.json["error"]["param"]) == (400, "assume")
             assert reason in reply.json["error"]["message"]
 
-    play(1, [SimLaptop(1, 16 * GIB)], WIFI, scenario)
+    play(1, [SimLaptop(1, 16 * GIB)] * 2, WIFI, scenario)
