@@ -29,6 +29,7 @@ from meshinfer.serving.absences import LOST_SECONDS, Absence, NodeAway
 from meshinfer.serving.instances import Instance
 from meshinfer.serving.placement.disk_failover import DiskFailovers
 from meshinfer.serving.placement.pool_growth import PoolGrowth
+from meshinfer.serving.placement.repairs import REPAIR_SECONDS
 from meshinfer.serving.placement.waiting import NodeWaits
 from meshinfer.serving.this_node import ThisNode
 from meshinfer.topology.graph import Topology
@@ -156,8 +157,10 @@ class Interruptions:
                 delayed_by=f"{latest.card.name} was back briefly" if latest.earlier_gap_seconds and not tokens else "",
             )
         seconds = max(0.0, error.due_at - now) + error.pause_seconds
-        is_repaired_unasked = error.next_step == "repair" and bool(self._node.instances_of(model_id))
-        return replace(report, seconds=seconds, needs_request=not is_repaired_unasked and now > error.due_at + 1)
+        # An automatic repair neither shrinks the KV pool nor evicts. If its turn has passed, only a request does that.
+        is_tried_unasked = error.next_step == "repair" and bool(self._node.instances_of(model_id))
+        start_by = error.due_at + REPAIR_SECONDS * is_tried_unasked + 1
+        return replace(report, seconds=seconds, needs_request=now > start_by)
 
     def _end_of_wait(self, absent: Iterable[Absence]) -> float:
         return max(each.since for each in absent) + self._node.settings.node_wait_seconds

@@ -10,11 +10,13 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.units import MIB
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, STAY_SECONDS, NodeAway
 from meshinfer.testing.cards import model_card, with_experts
 from meshinfer.testing.cluster import Cluster
 from meshinfer.testing.witness import SPEED
 from meshinfer.wire.interruptions import Interruption
+from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, Waiting
 from tests import slow_except
 from tests.sim.failover.test_disk_failover import MIXTURE, ask, is_on_disk, with_disk
@@ -160,6 +162,18 @@ async def test_a_model_that_left_with_its_only_node_is_said_to_wait_for_a_reques
         await trio.sleep(60)
         (report,) = reports(cluster)
         assert "continues on the remaining laptops with the next request" in report.text
+
+
+async def test_a_repair_that_needs_a_smaller_pool_is_said_to_wait_for_a_request(autojump_clock: MockClock) -> None:
+    async with room(model=LONG_DENSE, speed=FAST, memory_bytes=62 * MIB) as cluster:
+        large = Place(cluster.model.model_id, Workload(512, 6), Constraints(), replaces=True)
+        await cluster.nodes[0].serving.planner_client.load(large)
+        await trio.sleep(30)
+        cluster.kill(cluster.nodes[1])
+        await trio.sleep(90)
+        (report,) = reports(cluster)
+        assert "continues on the remaining laptops with the next request" in report.text
+        await ask(cluster)
 
 
 async def test_wakes_change_neither_the_context_nor_a_repair_in_memory(autojump_clock: MockClock) -> None:
