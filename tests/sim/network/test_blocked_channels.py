@@ -235,4 +235,5 @@ async def test_requests_that_cannot_be_placed_fail_in_parallel(autojump_clock: t
         async with trio.open_nursery() as nursery:
             for _ in range(30):
                 nursery.start_soon(fail)
-        assert trio.current_time() - begun < 30 * NEWS_SECONDS / 3
+        asks = 30 * 2  # each request also tries an 8-bit KV cache
+        assert trio.current_time() - begun < asks * NEWS_SECONDS / 3
