@@ -396,7 +396,12 @@ def test_a_real_model_decides_sensibly_and_computes_the_state_once(mesh: LocalMe
     asked: Any = [{"type": "predicate", "instructions": each} for each in ("Was it late?", "Is it about a parcel?")]
     with openai.OpenAI(base_url=mesh.url("alpha") + "/v1", api_key="none") as alpha:
         decision = alpha.decisions.create(model=model, input=state, questions=asked)
-    assert all(each.type == "predicate" and each.probability > 0.5 for each in decision.answers)
+    with ollama.Client(mesh.url("alpha")) as client:
+        same = client.systemone(
+            model, state, {each["instructions"]: {**each, "type": "noul"} for each in asked}
+        ).answers
+    found = [each.type == "predicate" and each.probability for each in decision.answers]
+    assert found == pytest.approx([each["noul"] for each in same.values()], abs=0.01)
     assert decision.usage.input_tokens_details.cached_tokens > 130
 
 
