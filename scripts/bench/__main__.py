@@ -11,19 +11,17 @@ import argparse
 import importlib.metadata
 import os
 import platform
-import re
 import subprocess
 import sys
 import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
 
 import psutil
 
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from scripts.bench.assets import ROOT
-from scripts.bench.tables import note
+from scripts.bench.tables import note, processor
 
 PAGE = ROOT / "docs" / "reference" / "performance.md"
 LOGS = ROOT / "build" / "benchmark"
@@ -146,15 +144,6 @@ def describe_run(*, is_quick: bool) -> str:
         f"load {os.getloadavg()[0]:.1f} at the start.\n{platform.system()}, Python {platform.python_version()}, {versions}, "
         f"llama.cpp of llama-cpp-python {LLAMA_VERSION}."
     )
-
-
-def processor() -> str:
-    """The processor's name and, on x86, its widest vector instructions."""
-    file = Path("/proc/cpuinfo")
-    text = file.read_text(encoding="utf-8") if file.exists() else ""
-    name = re.search(r"^model name\s*: (.+)$", text, re.MULTILINE)
-    vectors = " (AVX-512)" if " avx512f " in text else " (AVX2)" if " avx2 " in text else ""
-    return (name[1] if name else platform.machine()) + vectors
 
 
 def marker(name: str) -> str:

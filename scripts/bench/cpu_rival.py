@@ -38,13 +38,12 @@ from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_mlx import BLOCKS, mlx_config
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.system.hardware.cpu import processor_name
 from meshinfer.system.native.kernel_compiler import ARITHMETIC, FLAGS
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import EXPERTS_PER_TOKEN, TYPES, WHOLE_DEPTH, Shape, whole_depth_gguf
 from scripts.bench.llama_bench import LlamaBench, Rates, shown
 from scripts.bench.llama_engine import answer
-from scripts.bench.tables import header, note, row, spread
+from scripts.bench.tables import header, note, processor, row, spread
 from tests.releases.code import LAST_RELEASE, unpack_release
 from tests.tools.real_agents.agent_group import AgentGroup, agent_group, instances
 from tests.tools.real_agents.machines import OneMachine
@@ -53,6 +52,8 @@ ANSWER_TOKENS, TEMPERATURE = 64, 0.7
 MLX_KINDS = {"MLX-4bit": (4, "Q4_K_M"), "MLX-3bit": (3, "Q3_K_M")}
 """The bits of each, and the kind that the rivals get instead."""
 OURS, EARLIER = "meshinfer", "earlier"
+CLOSE = 0.85
+"""A rival below this share of the other's rates runs only in the first round."""
 
 
 def main() -> None:
@@ -76,7 +77,7 @@ def main() -> None:
     if not usable_library():
         raise SystemExit("The CPU kernels for llama.cpp are not built. Run `meshinfer engine install`.")
     machine = machine_limits(given.threads)
-    print("{}: {:.1f} GB/s; {:.0f} and {:.0f} billion products/s in int8 and float32.\n".format(processor_name(), *(each / 1e9 for each in machine)))  # fmt: skip
+    print("{}: {:.1f} GB/s; {:.0f} and {:.0f} billion products/s in int8 and float32.\n".format(processor(), *(each / 1e9 for each in machine)))  # fmt: skip
     programs = [given.program] if given.program else []
     programs += [] if given.no_llama_cpp else [assets.llama_cpp("llama-bench") / "llama-bench"]
     flags = {LlamaBench.at(each, ("-t", given.threads), ANSWER_TOKENS): tuple[str, ...]() for each in programs}
@@ -110,19 +111,22 @@ def measure_kind(
         for name, code in codes.items():
             groups[name] = group = running.enter_context(agent(code, given.engine))
             answer(group, model, 8, 2)
-            first = answer(group, model, min(1024, max(given.tokens)), 2)[0]
-            engine = instances(group.agents["n0"])[0]["placement"]["engine"]
-            note(f"{kind}, {name}: on {engine}; the first prompt in a fresh home has {first:.0f} tokens/s")
+            fresh = answer(group, model, min(1024, max(given.tokens)), 2)[0]
+            engine = instances(group.agents["n0"])[0]["seats"][0]["engine"]
+            note(f"{kind}, {name}: on {engine}; the first prompt in a fresh home has {fresh:.0f} tokens/s")
             group.wait_for_probes()
         for tokens in given.tokens:
             sides = {
                 name: partial(answer, it, model, tokens, ANSWER_TOKENS, TEMPERATURE) for name, it in groups.items()
             }
             sides |= {rival.name: partial(rival.rates, file, tokens, own) for rival, own in flags.items()}
-            rates, cells = in_turn(sides, given.rounds), list[str]()
+            first = in_turn(sides, 1)
+            rivals = _contenders({each.name: first[each.name] for each in flags})
+            later = in_turn({name: sides[name] for name in (*groups, *rivals)}, given.rounds - 1, first_round=1)
+            rates, cells = {name: np.hstack((first[name], each)) for name, each in later.items()}, list[str]()
             for column, limit in enumerate(limits(WHOLE_DEPTH[given.shape], file, tokens, machine)):
                 ours = rates[OURS][column]
-                best = max((rates[each.name][column] for each in flags), key=np.median, default=None)
+                best = max((rates[each][column] for each in rivals), key=np.median, default=None)
                 others = best, rates[EARLIER][column] if EARLIER in rates else None
                 cells += spread(ours), *("" if each is None else spread(ours / each, 2) for each in others)
                 cells.append(f"{np.median(ours) / limit:.2f}")
@@ -160,14 +164,20 @@ def as_mlx(file: Path, bits: int) -> ModelId:
     return model
 
 
-def in_turn(sides: Mapping[str, Callable[[], Rates]], rounds: int) -> dict[str, np.ndarray]:
+def _contenders(rates: Mapping[str, np.ndarray]) -> list[str]:
+    """The rivals that come close to the best one in prefill or in decode. The others' slow runs would change no ratio."""
+    best = np.max([*rates.values()], axis=0, initial=0)
+    return [name for name, own in rates.items() if (own >= CLOSE * best).any()]
+
+
+def in_turn(sides: Mapping[str, Callable[[], Rates]], rounds: int, first_round: int = 0) -> dict[str, np.ndarray]:
     """Each side's rates of prefill and of decode, by round."""
     rates = {name: list[Rates]() for name in sides}
-    for turn in range(rounds):
+    for turn in range(first_round, first_round + rounds):
         for name in list(sides)[:: -1 if turn % 2 else 1]:
             rates[name].append(sides[name]())
             note(f"  round {turn}, {name}: {rates[name][-1][0]:.1f} and {rates[name][-1][1]:.1f}")
-    return {name: np.transpose(found) for name, found in rates.items()}
+    return {name: np.reshape(found, (-1, 2)).T for name, found in rates.items()}
 
 
 def limits(shape: Shape, file: Path, tokens: int, machine: Sequence[float]) -> Rates:

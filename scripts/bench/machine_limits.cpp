@@ -3,7 +3,7 @@
 
 #include <cstdio>
 
-#include "rounded.h"
+#include "byte_products.h"
 #include "threads.h"
 
 using namespace kernels;
@@ -49,7 +49,7 @@ int main(int, char** arguments) {
         KEEP_IN_ORDER(some);
       }
   });
-  const double bytes = arithmetic<Ints>(4 * W, [](Ints sum, Ints a, Ints b) { return add_fours(sum, a, b); });
+  const double bytes = arithmetic<Ints>(4 * W, [](Ints sum, Ints a, Ints b) { return add_fours(sum, (Words)a, b); });
   const double floats = arithmetic<Floats>(W, [](Floats sum, Floats a, Floats b) { return sum + a * b; });
   std::printf("%g %g %g\n", read, bytes, floats), std::fflush(stdout);
   std::_Exit(0);  // the threads never end

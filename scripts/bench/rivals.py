@@ -5,7 +5,7 @@
     python -m scripts.bench.rivals local [--rounds 3]
 
 `wifi`: each laptop has one core and half of the layers. All sides take the same Q4_K_M file, and sample over HTTP. A rival's
-best flags are chosen on eight layers, for prefill and for decode.
+best flags are chosen on four layers, for prefill and for decode.
 
 `local`: our stages, llama.cpp with two RPC servers, and mlx-lm's pipeline parallelism.
 All have the same 4-bit weights of SmolLM2-135M and a prompt of the same length, decode greedily, and run on this machine with one

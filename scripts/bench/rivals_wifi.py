@@ -13,7 +13,6 @@ from pathlib import Path
 import httpx
 
 from meshinfer.base.units import GIB
-from meshinfer.system.hardware.cpu import processor_name
 from scripts.bench import assets
 from scripts.bench.cpu_rival import ANSWER_TOKENS, OURS, TEMPERATURE, in_turn
 from scripts.bench.gguf_shapes import WHOLE_DEPTH, whole_depth_gguf
@@ -21,10 +20,10 @@ from scripts.bench.llama_bench import TIE, Rates
 from scripts.bench.llama_engine import answer
 from scripts.bench.rivals import free_port
 from scripts.bench.second_laptop import PinnedLaptops
-from scripts.bench.tables import header, note, row, spread
+from scripts.bench.tables import header, note, processor, row, spread
 from tests.tools.real_agents.agent_group import agent_group, instances, wait_for
 
-SHAPE, PROMPT_TOKENS, TRIAL_LAYERS = "hybrid-moe", 2048, 8
+SHAPE, PROMPT_TOKENS, TRIAL_LAYERS = "hybrid-moe", 2048, 4
 SIZES = "-np 1 -c 4096"
 FLAGS = {
     "llama.cpp": ("-ub 2048", "--no-repack", "-fa off", "-ctk q8_0 -ctv q8_0"),
@@ -55,7 +54,7 @@ def compare_on_wifi(ik: Path | None, rounds: int) -> None:
             title = f"{name}, `{' / '.join(dict.fromkeys(each or 'default' for each in best))}`"
             sides[title] = partial(rates, directory, file, shape.layers, laptops, best)
         found = in_turn(sides, rounds)
-    print(f"{processor_name()}; Wi-Fi of {laptops.medium.radio.bits_per_second / 1e6:g} Mbit/s.\n")
+    print(f"{processor()}; Wi-Fi of {laptops.medium.radio.bits_per_second / 1e6:g} Mbit/s.\n")
     header(
         f"{shape.title}, {PROMPT_TOKENS:,} tokens",
         "prefill, tokens/s",

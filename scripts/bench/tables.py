@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import platform
+import re
 import statistics
 import sys
 from collections.abc import Iterable
+from pathlib import Path
 
 
 def header(*titles: str) -> None:
@@ -23,6 +26,16 @@ def spread(values: Iterable[float], digits: int = 1) -> str:
         return "–"
     median = f"{statistics.median(ordered):.{digits}f}"
     return f"{median} ({ordered[0]:.{digits}f} to {ordered[-1]:.{digits}f})" if len(ordered) > 1 else median
+
+
+def processor() -> str:
+    """The processor's name and, on x86, its widest vector instructions."""
+    file = Path("/proc/cpuinfo")
+    text = file.read_text(encoding="utf-8") if file.exists() else ""
+    name = re.search(r"^model name\s*: (.+)$", text, re.MULTILINE)
+    levels = {"avx512_vnni": "AVX-512 VNNI", "avx512f": "AVX-512", "avx_vnni": "AVX-VNNI", "avx2": "AVX2"}
+    vectors = next((f" ({shown})" for flag, shown in levels.items() if flag in text.split()), "")
+    return (name[1] if name else platform.machine()) + vectors
 
 
 def note(text: str) -> None:
