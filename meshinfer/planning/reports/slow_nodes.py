@@ -98,13 +98,19 @@ def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name
                 pace = f"{factor:.0f} times" if has_speeds(node) else "many times"
                 why = f"{node.name} has no layers: it would compute them {pace} slower. {_STILL_USEFUL}{remedy}"
             else:
-                why = f"{node.name} has no layers: the model does not need it. {_STILL_USEFUL}"
+                why = f"{node.name} has no layers{_why_unused(topology, placement)}. {_STILL_USEFUL}"
                 why += " It may help with long prompts and parallel requests." * (node.node_id in helpers)
             found.append(NodeRemark(node.node_id, False, node.node_id in slow, why, needs_llama))
     return found
 
 
 _STILL_USEFUL = "It still takes requests and stores files."
+
+
+def _why_unused(topology: Topology, placement: Placement) -> str:
+    if not topology.by_id.keys() >= {*placement.node_ids}:
+        return ""  # the model has lost a node, and its repair may take this one
+    return " in the placement that you chose" if placement.is_fixed else ": the model does not need it"
 
 
 def _llama_gain(node: NodeCard, card: ModelCard) -> float:

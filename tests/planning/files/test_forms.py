@@ -217,6 +217,15 @@ def test_a_node_without_the_engine_or_without_a_use_is_not_called_slow() -> None
     assert said[1].endswith("needs llama.cpp, which win lacks. Run `meshinfer engine install` there.")
 
 
+def test_a_node_is_not_called_needless_if_the_user_chose_or_a_node_is_lost() -> None:
+    placement, _ = placed(LARGE, MAC, without_llama(WIN))
+    both, second = (MAC, without_llama(WIN)), macbook("second")
+    chosen = remarks(Topology.of((*both, second), ()), LARGE, replace(placement, is_fixed=True))
+    assert any(each.explanation.startswith("second has no layers in the placement that you") for each in chosen)
+    (waiting,) = remarks(Topology.of((MAC, second), ()), LARGE, placement)
+    assert waiting.explanation.startswith("second has no layers. ")
+
+
 @pytest.mark.parametrize("node", [unmeasured(WIN), replace(unmeasured(WIN), speeds=WIN.speeds)])
 def test_windows_runs_a_gguf_form_on_llama_cpp_before_that_is_measured(node: NodeCard) -> None:
     assert placed(SMALL, node)[0].engines == ("llama",)
