@@ -85,15 +85,17 @@ void QuantisedInputs::prepare(const QuantisedType& type, const float* const* x, 
 void QuantisedInputs::multiply(const Weights& all, int row, float* out, int64_t stride) const {
   const QuantisedType& type = *quantised_type(all);
   const int rows = std::min(PANEL_ROWS, all.rows - row), tiles = (int)firsts_.size() - 1;
-  const bool interleaves = !all.is_interleaved || rows < PANEL_ROWS, 
+  const bool interleaves = !all.is_interleaved || rows < PANEL_ROWS,
              unpacks = planes_ > 2 * MOST_DIRECT_PLANES || !type.direct[std::min(planes_, MOST_DIRECT_PLANES) - 1];
   const Weights w = whole_panel(all, row);
   const int pass = !interleaves && !unpacks && tiles == 1 ? sections_ : PASS_COLUMNS / type.section;
   const auto packed_bytes = [&](int64_t sections) { return sections * type.section / type.weights * type.bytes * PANEL_ROWS; };
 
   // While a panel is multiplied, as many later bytes are prefetched. Each stage takes a share, roughly by its time.
-  const int64_t size = PANEL_ROWS * w.pitch, distance = (interleaves ? size : pass == sections_ ? 0 : packed_bytes(pass)) + 20'000;
-  Prefetch ahead{(uint64_t)(all.values + row * w.pitch + distance) << Prefetch::FRACTION_BITS, 0};
+  const bool has_one_stream = Prefetch::PREFERS_ONE_STREAM && !interleaves && !unpacks && tiles == 1;
+  const int64_t size = PANEL_ROWS * w.pitch, lead = has_one_stream ? 6'000 : 20'000;
+  const int64_t distance = (interleaves ? size : pass == sections_ ? 0 : packed_bytes(pass)) + lead;
+  Prefetch ahead{(uint64_t)(all.values + row * w.pitch + distance) << Prefetch::FRACTION_BITS, 0, has_one_stream};
   const float times[] = {interleaves * 3.0f, !unpacks ? 0 : type.direct.back() ? 3.0f : 8.0f, planes_ + (unpacks ? 1 : 2.0f * tiles)};
   const float fetches[] = {size / (16.0f * W), (float)sections_ * ((type.packed_fetches + 1) / 2 * 2),
                            (float)sections_ * tiles * (unpacks ? type.unpacked_fetches : type.packed_fetches)};

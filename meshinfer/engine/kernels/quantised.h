@@ -24,15 +24,26 @@ constexpr int PANEL_ROWS = 2 * W;
 // The most planes in a tile. Each needs two accumulator registers, and packed weights need registers for unpacking.
 constexpr int MOST_PLANES = VECTOR_REGISTERS == 32 ? 8 : 6, MOST_DIRECT_PLANES = 4;
 
-// A cursor that prefetches weights from four pages at once. With one stream, a decode product is 7 to 25 % slower.
+// A cursor that prefetches weights from four pages at once. With one stream, a decode product is 7 to 25 % slower on
+// most processors. On Zen 5, one stream is up to 20 % faster, if the weights are multiplied as they are stored.
 struct Prefetch {
   static constexpr int BYTES = 4 * 64, FRACTION_BITS = 6;
+#if defined(__AVX512VNNI__)
+  static inline const bool PREFERS_ONE_STREAM = (__builtin_cpu_init(), __builtin_cpu_is("amd"));
+#else
+  static constexpr bool PREFERS_ONE_STREAM = false;
+#endif
   uint64_t at, step;  // addresses, in fixed point
+  bool has_one_stream = false;
 
   __attribute__((always_inline)) void fetch() {
-    const uint64_t quarter = at >> (FRACTION_BITS + 2);
-    const char* const line = (const char*)((quarter & ~4095ull) * 3 + quarter);
-    for (int page = 0; page < 4; ++page) __builtin_prefetch(line + page * 4096, 0, 2);
+    if (has_one_stream) {
+      for (int line = 0; line < BYTES; line += 64) __builtin_prefetch((const char*)(at >> FRACTION_BITS) + line, 0, 3);
+    } else {
+      const uint64_t quarter = at >> (FRACTION_BITS + 2);
+      const char* const line = (const char*)((quarter & ~4095ull) * 3 + quarter);
+      for (int page = 0; page < 4; ++page) __builtin_prefetch(line + page * 4096, 0, 2);
+    }
     at += step;
   }
 };
