@@ -550,6 +550,10 @@ def test_a_lost_node_is_told_with_the_age_of_what_is_shown(
     node = start_node()
     with open_page(node, "#/mesh") as page:
         expect(page.get_by_text("3 nodes")).to_be_visible()
+        page.evaluate(  # the panels load after the first view, and need the node for that
+            "panels => Promise.all(panels.map(name => import(new URL(name, document.querySelector('script[type=module]').src))))",
+            ["models.js", "mesh.js", "activity.js", "connect.js"],
+        )
         node.stop()
         expect(page.get_by_role("alert")).to_contain_text("laptop-0 is not responding.")
         expect(page.get_by_role("alert")).to_contain_text("What you see is from")
