@@ -25,10 +25,9 @@ from tests.tools.real_agents.agent_group import agent_group, instances, wait_for
 
 SHAPE, PROMPT_TOKENS, TRIAL_LAYERS = "hybrid-moe", 2048, 4
 SIZES = "-np 1 -c 4096"
-FLAGS = {
-    "llama.cpp": ("-ub 2048", "--no-repack", "-fa off", "-ctk q8_0 -ctv q8_0"),
-    "ik_llama.cpp": ("-ub 2048", "-muge", "-rtr", "-mqkv", "-ctk q8_0 -ctv q8_0"),
-}
+LOCAL_HEAD = "-ot ^output=CPU"
+"""Keeps the LM head on the first laptop. Otherwise each token's logits cross the Wi-Fi."""
+FLAGS = {"llama.cpp": (LOCAL_HEAD, "--no-repack", "-ub 2048"), "ik_llama.cpp": (LOCAL_HEAD, "-ub 2048", "-rtr")}
 HTTP = httpx.Client(timeout=1200, trust_env=False)
 
 
