@@ -34,7 +34,8 @@ HTTP = httpx.Client(timeout=1200, trust_env=False)
 def compare_on_wifi(ik: Path | None, rounds: int) -> None:
     file, shape = whole_depth_gguf(SHAPE), WHOLE_DEPTH[SHAPE]
     model, _ = assets.imported(file)
-    programs = {"llama.cpp": assets.llama_cpp("llama-server", "ggml-rpc-server")} | ({"ik_llama.cpp": ik} if ik else {})
+    programs = {"llama.cpp": assets.llama_cpp("llama-server", "ggml-rpc-server")}
+    programs |= {"ik_llama.cpp": ik.absolute()} if ik else {}
     with agent_group(PinnedLaptops, assets.STORE, 0, 6 * GIB) as group:
         laptops = group.machines
         group.reserve, group.options = (), ("--set", "keep_alive=-1", "--set", "standby=false")
@@ -101,7 +102,10 @@ def rival_server(programs: Path, file: Path, layers: int, flags: str, laptops: P
     with ExitStack() as running:
 
         def start(*words: object) -> subprocess.Popen[bytes]:
-            process = subprocess.Popen([*map(str, words)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+            quiet = subprocess.DEVNULL
+            process = subprocess.Popen(
+                [*map(str, words)], stdout=quiet, stderr=quiet, cwd=assets.ASSETS
+            )  # for `llama.log`
             running.callback(process.wait)
             running.callback(process.kill)
             return process
