@@ -93,6 +93,15 @@ def repeat(
     return result()
 
 
+def less_overheads(seconds: float, overheads: float, *, is_cpu: bool) -> float:
+    """Subtract overheads from the time of a step whose matrix products are to be measured.
+
+    The overheads come from other runs, which a busy machine may have slowed many times over. The bound keeps that from
+    inflating a rate. On a CPU, the products take most of such a step; on a fast GPU, they may take a tenth.
+    """
+    return max(seconds - overheads, (0.5 if is_cpu else 0.1) * seconds, 1e-9)
+
+
 def _timed(run: Callable[[], object], timer: Clock) -> float:
     before = timer()
     run()

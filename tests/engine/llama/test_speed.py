@@ -13,7 +13,9 @@ from meshinfer.engine.llama.layer_range import RangeContext, load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.machine import speed
 from meshinfer.engine.llama.machine.random_model import TYPES, RandomModel, recurrent, transformer
-from meshinfer.topology.speed import RECURRENCES
+from meshinfer.engine.repeat import Times
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.speed import RECURRENCES, NodeSpeed
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape
 
 SMALL = LayerShape(256, 256, 4, 2, 256)
@@ -46,6 +48,17 @@ def test_each_kind_gets_its_rates_and_recurrences(monkeypatch: pytest.MonkeyPatc
     assert (first.kind, second.kind) == ("iq2_xxs", "q4_k")
     assert [len(each.speed.recurrences) for each in (first, second)] == [1, 0]
     assert first.speed.cache_bytes_per_second > 0, "the long context was not there"
+
+
+def test_overheads_from_a_busy_moment_at_most_double_a_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tenfold rate is implausible, so the node would stay unmeasured."""
+    monkeypatch.setattr(speed, "WORKING_SET_BYTES", 2**20)
+    monkeypatch.setattr(speed, "repeat", lambda *_, **__: Times(0.01, 0.0, 5))
+    probe = speed._Probe(CPU_DEVICE)
+    calm, busy = (probe.weights("q4_k", SMALL, NodeSpeed(1.0, 1.0, step, 0.0), 0.0).speed for step in (0.0, 1.0))
+
+    assert busy.stream_bytes_per_second == pytest.approx(2 * calm.stream_bytes_per_second)
+    assert busy.flops_per_second == pytest.approx(2 * calm.flops_per_second)
 
 
 def test_a_kind_of_mlx_is_refused() -> None:

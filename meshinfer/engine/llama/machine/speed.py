@@ -37,7 +37,7 @@ from meshinfer.engine.llama.machine.random_steps import (
     random_steps,
 )
 from meshinfer.engine.llama.machine.tuning import kernel_choice, repacks, thread_counts
-from meshinfer.engine.repeat import Times, repeat
+from meshinfer.engine.repeat import Times, less_overheads, repeat
 from meshinfer.planning.costs.cost import many_rows_seconds
 from meshinfer.system.hardware.cpu import beyond_caches, cpu_timer, waited_seconds
 from meshinfer.topology.devices import CPU_DEVICE
@@ -168,7 +168,7 @@ class _Probe:
         read = layers * one.layer_bytes
         speed = replace(
             common,
-            stream_bytes_per_second=read / _less_overheads(alone.median, common, layers),
+            stream_bytes_per_second=read / self._less_overheads(alone.median, common, layers),
             flops_per_second=flops,
             sampling_seconds=sampling,
             row_bytes_per_second=(BATCH_ROWS - 1) * read / more if more > _NOISE_SHARE * alone.median else 0.0,
@@ -184,11 +184,11 @@ class _Probe:
         """
         short = SHORT_CHUNK_TOKENS
         with self._loaded(model) as steps:
-            few = _less_overheads(self._repeat(partial(steps.run, short), 0.3 * seconds).median, common, 1)
+            few = self._less_overheads(self._repeat(partial(steps.run, short), 0.3 * seconds).median, common, 1)
             long = 2 * short
             while long < CHUNK_TOKENS and 3 * few * 2 * long / short <= 0.7 * seconds:
                 long *= 2
-            many = _less_overheads(self._repeat(partial(steps.run, long), 0.7 * seconds).median, common, 1)
+            many = self._less_overheads(self._repeat(partial(steps.run, long), 0.7 * seconds).median, common, 1)
         least, most = (2 * count * (model.layer_weights + shape.hidden * count) for count in (short, long))
         # To limit noise, assume that arithmetic takes between half and all of the long chunk's time.
         flops = min(max((most - least) / max(many - few, _LEAST_SHARE_LEFT * many), most / many), 2 * most / many)
@@ -217,7 +217,7 @@ class _Probe:
         tokens = SHORT_CHUNK_TOKENS if self._is_cpu else CHUNK_TOKENS
         with self._loaded(model) as steps:
             step, chunk = (
-                _less_overheads(self._repeat(partial(steps.run, count), share * seconds).median, speed, bool(model.attention))
+                self._less_overheads(self._repeat(partial(steps.run, count), share * seconds).median, speed, bool(model.attention))
                 / model.layers
                 for count, share in ((1, 0.3), (tokens, 0.6))
             )  # fmt: skip
@@ -237,7 +237,6 @@ class _Probe:
         run()  # Warm up: the first run touches new memory, and a GPU compiles its kernels.
         return repeat(run, max(0.0, seconds), now=time.monotonic, timer=self._timer, waited=self._waited)
 
-
-def _less_overheads(seconds: float, speed: NodeSpeed, layers: int) -> float:
-    overheads = speed.step_overhead_seconds + layers * speed.layer_overhead_seconds
-    return max(seconds - overheads, _LEAST_SHARE_LEFT * seconds, 1e-9)
+    def _less_overheads(self, seconds: float, speed: NodeSpeed, layers: int) -> float:
+        overheads = speed.step_overhead_seconds + layers * speed.layer_overhead_seconds
+        return less_overheads(seconds, overheads, is_cpu=self._is_cpu)

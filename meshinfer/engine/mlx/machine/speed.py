@@ -37,7 +37,7 @@ from meshinfer.engine.mlx.distributed.tensor_group import TensorGroup
 from meshinfer.engine.mlx.machine.platform import Platform
 from meshinfer.engine.mlx.machine.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
 from meshinfer.engine.mlx.sampling import sample_tokens
-from meshinfer.engine.repeat import Clock, Times, repeat
+from meshinfer.engine.repeat import Clock, Times, less_overheads, repeat
 from meshinfer.planning.costs.cost import many_rows_seconds
 from meshinfer.system.hardware.cpu import beyond_caches, waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
@@ -226,7 +226,8 @@ class _Probe:
         stage.reset(rows=2)
         second = self._steps(stage, 0.5 * (end - self._now())).median - step
         in_layers = max(0.0, step - step_overhead)
-        stream = layers * stage.layer_bytes / max(in_layers - layers * layer_overhead, _LEAST_SHARE_LEFT * step)
+        overheads = step_overhead + layers * layer_overhead
+        stream = layers * stage.layer_bytes / less_overheads(step, overheads, is_cpu=self._platform.is_cpu)
         few = min(layers, -(-working_set // stage.context_bytes))
         stage.keep_layers(few)
         stage.fill_context()
@@ -250,7 +251,7 @@ class _Probe:
             for count, share in ((short, 0.3), (long, 1.0))
         )
         # Bound the difference from below: noise can make the long chunk seem hardly slower than the short one.
-        grew = max(many - few, _LEAST_SHARE_LEFT * many)
+        grew = less_overheads(many, few, is_cpu=self._platform.is_cpu and long >= 4 * short)
         flops = (self._flops(long) - self._flops(short)) / grew
         before = many - self._flops(long) / flops
         return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
@@ -313,7 +314,7 @@ class _Probe:
 
     def _layer_seconds(self, stage: RandomStage, tokens: int, allowed_seconds: float, overhead: float) -> float:
         layer = self._repeat(partial(stage.prefill, tokens), allowed_seconds).median / CHUNK_LAYERS
-        return max(layer - overhead, _LEAST_SHARE_LEFT * layer)
+        return less_overheads(layer, overhead, is_cpu=self._platform.is_cpu)
 
     def _flops(self, tokens: int) -> float:
         """FLOPs of one layer for the first chunk of a prompt."""
