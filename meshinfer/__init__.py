@@ -1,7 +1,7 @@
 """meshinfer: several laptops serve language models together.
 
 The names in `__all__` are the supported Python API (docs/reference/python-api.md). They are imported on first use;
-`__init__.pyi` gives their types. Start with `agent.py`, the entry point of a node.
+`__init__.pyi` gives their types. Start with `agent/main.py`, the entry point of a node.
 """
 
 # pyright: reportUnsupportedDunderAll=false

@@ -17,8 +17,8 @@ from typing import Any, Literal, NamedTuple
 import platformdirs
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.limits import MAX_AGE_SECONDS, CacheLimits
 from meshinfer.planning.defaults import DEFAULT_CONCURRENCY, DEFAULT_CONTEXT_TOKENS, DEFAULT_MAX_CONCURRENCY
+from meshinfer.prefix_cache.limits import MAX_AGE_SECONDS, CacheLimits
 from meshinfer.system.file_names import typed_path
 from meshinfer.system.host import runner_overhead_bytes
 

@@ -49,10 +49,10 @@ import psutil
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import digest_hex
+from meshinfer.extras.simulator import churn
+from meshinfer.extras.simulator.guarantees import percentile
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing import churn
-from meshinfer.testing.guarantees import percentile
 from scripts.passes import Passes, code_version
 from tests.tools import chaos_simulation, failing_stages
 from tests.tools.chaos import (

@@ -1,6 +1,6 @@
 """Pins the newest conda-forge packages of a kit's Python for each system: `python -m scripts.lock_pythons`.
 
-It needs micromamba. Afterwards, run the slow tests of `tests/cli/kit`, which check that no library is missing.
+It needs micromamba. Afterwards, run the slow tests of `tests/extras/kits`, which check that no library is missing.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from meshinfer.cli.share.kit.pythons import LOCK
-from meshinfer.cli.share.kit.systems import PYTHON_VERSION, SYSTEMS
+from meshinfer.extras.kits.pythons import LOCK
+from meshinfer.extras.kits.systems import PYTHON_VERSION, SYSTEMS
 
 _OLDEST = {"CONDA_OVERRIDE_GLIBC": "2.35", "CONDA_OVERRIDE_OSX": "14.0"}
 _LEFT_OUT = ("ca-certificates", "ld_impl", "libpython", "ncurses", "pip", "python_abi", "readline", "tk", "tzdata", "zstd")  # fmt: skip

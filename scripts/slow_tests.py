@@ -13,15 +13,15 @@ from pathlib import Path
 from scripts.changed_code import changed_files, runs_any
 from scripts.passes import ROOT, SLOW_PASSES, Passes, code_version, is_same_code
 
-_RUN_PROGRAMS = ("tests/cli", "tests/e2e", "tests/project", "tests/releases")
+_RUN_PROGRAMS = ("tests/cli", "tests/extras", "tests/e2e", "tests/project", "tests/releases")
 """These start commands and scripts, so their imports do not show all that they run."""
 _OPTIONS = ("-rfEs", "--hypothesis-profile=full", "--strict-skips")
 """Skips are strict, or a machine that lacks a part's tools would record a pass for tests that never ran."""
 WINE_PARTS = {
-    "system": "system base caches serving",
+    "system": "system base prefix_cache node machine seats failover placement sessions jobs",
     "network": "transport mesh/test_address_book.py mesh/test_discovery_libp2p.py mesh/test_lan_access.py",
     "models": "models releases text/test_library.py text/test_text_process.py",
-    "cli": "cli",
+    "cli": "cli extras/batches/cli extras/kits extras/coding_agents",
     "api": "api/admin api/images api/security/test_accounts.py api/security/test_auth.py "
     "api/http/test_connections.py api/test_page.py api/test_robustness.py",
     "engines": "engine/test_windows.py engine/test_conformance.py engine/llama engine/embedding engine/mlx/loading/test_loader.py",

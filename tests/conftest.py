@@ -14,7 +14,7 @@ import pytest
 from hypothesis import settings
 
 from meshinfer.api import inference
-from meshinfer.testing.witness import replays
+from meshinfer.extras.simulator.witness import replays
 from meshinfer.transport.vendored import find_libp2p
 from tests import FULL_EXAMPLES
 from tests.reporting import PLATFORM_SKIP

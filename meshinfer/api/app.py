@@ -39,8 +39,6 @@ from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.admin.stored import StoredApi
 from meshinfer.api.admin.wifi import WifiApi
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.routes import BatchesApi
-from meshinfer.api.batches.worker import BatchWorker
 from meshinfer.api.errors import drop_tracebacks
 from meshinfer.api.http.budget import RequestBudget
 from meshinfer.api.http.routing import Paths, error_response, not_found, options_response, wrong_method
@@ -53,11 +51,13 @@ from meshinfer.api.ollama.own_models import OwnModelsApi
 from meshinfer.api.page import PageApi
 from meshinfer.api.security.access import required_role, restricted
 from meshinfer.api.security.auth import Guard, is_loopback, require_key
-from meshinfer.api.security.failover import FailoverApi, FailoverTokens
+from meshinfer.api.security.page_tokens import FailoverApi, FailoverTokens
 from meshinfer.api.security.sign_in import CookieSigners, SignInApi
 from meshinfer.api.spec.openapi import DescribingApi
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
+from meshinfer.extras.batches.api.routes import BatchesApi
+from meshinfer.extras.batches.api.worker import BatchWorker
 from meshinfer.system.network import sockets
 from meshinfer.text.library import TextLibrary
 from meshinfer.transport.addresses import WILDCARDS

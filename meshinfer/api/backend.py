@@ -1,4 +1,4 @@
-"""The interface between the HTTP API and the agent. `agent_parts.py` builds the real backend, tests provide a fake."""
+"""The interface between the HTTP API and the agent. `agent/parts.py` builds the real backend, tests provide a fake."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from typing import Protocol
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.jobs.requests import DetachedRequests
+from meshinfer.node.cache_control import CacheReports
+from meshinfer.node.instances import Instance
+from meshinfer.node.model_files.pulls import Pulls
+from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.caches.control import CacheReports
-from meshinfer.serving.detached.requests import DetachedRequests
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.serving.records.registry import ModelRegistry
-from meshinfer.serving.sessions.events import EventStream
-from meshinfer.serving.sessions.idle_prefill import IdlePrefill
-from meshinfer.serving.sessions.loading import Load
+from meshinfer.sessions.events import EventStream
+from meshinfer.sessions.idle_prefill import IdlePrefill
+from meshinfer.sessions.loading import Load
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.dropouts import Dropout
 from meshinfer.wire.embeddings import EmbedRequest
@@ -115,7 +115,7 @@ class MemberEntry:
 
 
 class MeshCaches(Protocol):
-    """The prefix caches of the mesh. `serving.caches.control.CacheControl` describes the methods."""
+    """The prefix caches of the mesh. `node.cache_control.CacheControl` describes the methods."""
 
     async def reports(self, nodes: Collection[NodeId]) -> CacheReports: ...
     async def clear(self, model_id: str, node: NodeId | None) -> CacheReports: ...
@@ -135,7 +135,7 @@ class MeshRoster(Protocol):
 
 
 class NodePause(Protocol):
-    """Pauses and resumes this node. `serving.pausing.Pausing` documents the methods."""
+    """Pauses and resumes this node. `agent.pausing.Pausing` documents the methods."""
 
     @property
     def until(self) -> float: ...

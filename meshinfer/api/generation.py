@@ -23,7 +23,6 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
 from meshinfer.api.admin.unloading import unload_everywhere
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.obstacles import BatchObstacles
 from meshinfer.api.dialect import (
     AnswerEnd,
     Ended,
@@ -34,11 +33,11 @@ from meshinfer.api.dialect import (
     Usage,
     until_broken_call,
 )
-from meshinfer.api.documents.reader import DocumentReader, DocumentRequest, documents_in
 from meshinfer.api.errors import ContextExceeded, UnsupportedParameter, meshinfer_error_in
 from meshinfer.api.http.budget import TOKEN_BYTES
 from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
 from meshinfer.api.images.reader import ImageReader
+from meshinfer.api.obstacles import BatchObstacles
 from meshinfer.api.parameters.priority import MOST_INTERACTIVE
 from meshinfer.api.parameters.structured_output import OutputCheck
 from meshinfer.api.parameters.thinking_budget import within_budget
@@ -48,10 +47,11 @@ from meshinfer.api.security.client_keys import require_share
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, ProtocolError, QueueFull
 from meshinfer.base.ids import NodeId, handle_of, session_id_for
 from meshinfer.config import Settings
+from meshinfer.extras.documents.api.reader import DocumentReader, DocumentRequest, documents_in
+from meshinfer.failover.absences import NodeAway
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.serving.absences import NodeAway
-from meshinfer.serving.sessions.events import EventStream
+from meshinfer.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary

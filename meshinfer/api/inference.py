@@ -19,7 +19,6 @@ from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.files import UploadedFiles
 from meshinfer.api.decisions.generation import DecisionGeneration
 from meshinfer.api.decisions.ollama import adapt_system_one
 from meshinfer.api.decisions.openai import adapt_decision
@@ -28,8 +27,6 @@ from meshinfer.api.detached.generation import DetachedGeneration
 from meshinfer.api.detached.routes import DetachedApi
 from meshinfer.api.detached.worker import DetachedWorker, RequestOrder
 from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
-from meshinfer.api.documents.reader import DocumentReader
-from meshinfer.api.documents.routes import DocumentsApi
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.generation import Generation, InFlight
 from meshinfer.api.http.body import read_json_object
@@ -53,9 +50,12 @@ from meshinfer.api.prompting.tokenize import TokenisingApi
 from meshinfer.api.security.client_keys import client_key_id, needs_owner
 from meshinfer.base.errors import BadInput, NotFound
 from meshinfer.base.ids import handle_of, session_id_for
-from meshinfer.caches.store import cache_directory
 from meshinfer.config import Settings
+from meshinfer.extras.batches.api.files import UploadedFiles
+from meshinfer.extras.documents.api.reader import DocumentReader
+from meshinfer.extras.documents.api.routes import DocumentsApi
 from meshinfer.models.catalogue import parse_model_name
+from meshinfer.prefix_cache.store import cache_directory
 from meshinfer.text.library import TextLibrary
 
 SHORT_BYTES = 8192

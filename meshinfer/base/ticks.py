@@ -5,7 +5,7 @@ a node therefore count their periods from the same start time. For example, a 1 
 iteration of a 0.25 s loop.
 
 While the node is dormant, a loop runs only every `_DORMANT_SECONDS`. When it wakes, all loops run at once.
-`serving.dormancy` decides when that happens.
+`node.dormancy` decides when that happens.
 """
 
 from __future__ import annotations

@@ -9,19 +9,16 @@ from typing import Any, NoReturn
 import typer
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.batch import command as batch
 from meshinfer.cli.bench.command import bench
+from meshinfer.cli.chat import command as chat
 from meshinfer.cli.commands import (
     cache,
-    chat,
     config,
-    connect,
     export,
     extras,
     inventory,
     join,
     keys,
-    launch,
     leave,
     load,
     logs,
@@ -34,7 +31,6 @@ from meshinfer.cli.commands import (
     plan,
     search,
     service,
-    simulate,
     status,
     unload,
     up,
@@ -45,8 +41,11 @@ from meshinfer.cli.engine import command as engine
 from meshinfer.cli.options import App, PlainGroup, home_named
 from meshinfer.cli.output.terminal import err, has_verbose, is_verbose, repeat_causes, show_error
 from meshinfer.cli.report.command import report
-from meshinfer.cli.share.command import share
 from meshinfer.cli.shell_completion import calling_powershell, install_in_powershell
+from meshinfer.extras.batches.cli import command as batch
+from meshinfer.extras.coding_agents import connect, launch
+from meshinfer.extras.kits.command import share
+from meshinfer.extras.simulator import command as simulate
 from meshinfer.system.terminal import command_line
 
 _UsageError: type[Exception] = typer.BadParameter.__mro__[1]

@@ -18,8 +18,8 @@ from packaging.utils import canonicalize_name
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.engine.extras import INDEX_VARIABLE, install_extra
 from meshinfer.cli.engine.install import install_llama
+from meshinfer.cli.installed_wheels import pack
 from meshinfer.cli.output.terminal import err, printable
-from meshinfer.cli.share.wheels import pack
 from meshinfer.models.formats.extras import (
     LLAMA,
     LLAMA_PACKAGE,

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from meshinfer.base.ids import ModelId
-    from meshinfer.caches.blocks import KvBlock
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
+    from meshinfer.prefix_cache.blocks import KvBlock
     from meshinfer.topology.activation_encoding import ActivationEncoding
     from meshinfer.wire.embeddings import EmbedderInput
     from meshinfer.wire.frames import Frame, Tensor
@@ -384,7 +384,7 @@ class EngineStage(Protocol):
     def export_block(
         self, source: Any, length: int, end: int, *, with_state: bool
     ) -> Sequence[bytes | memoryview] | None:
-        """Copy the KV cache block that ends at `end` (see `caches.blocks`), without changing any cache.
+        """Copy the KV cache block that ends at `end` (see `prefix_cache.blocks`), without changing any cache.
 
         Args:
             source: a detached cache, or the number of a running session, which may be in a batch.
@@ -510,7 +510,7 @@ class VisionEncoder(Protocol):
         """Run the vision encoder, and return one row of features for each image token in the image's layout.
 
         The generator yields after each tile or layer, so that other sessions' steps can run in between. The file is
-        untrusted, so it is decoded in a confined process, one for each `cache_salt` (`documents.pixel_process`).
+        untrusted, so it is decoded in a confined process, one for each `cache_salt` (`parsers.pixel_process`).
 
         Raises:
             BadInput: the file cannot be decoded, or does not have the declared width and height.

@@ -527,7 +527,7 @@ class Mesh:
 
     def _on_hint(self, hint: Hint) -> None:
         if isinstance(hint, AnotherMesh):
-            # It names other people's laptops, so it is logged apart from what this node shares (`serving.logs`).
+            # It names other people's laptops, so it is logged apart from what this node shares (`node.logs`).
             logging.getLogger(Discovery.__module__).warning("%s", hint.message)
         elif hint.node_id == self._own:
             self._key_copies.claimed(hint.addresses, trio.current_time())

@@ -17,8 +17,8 @@ from filelock import FileLock, Timeout
 from meshinfer.base.errors import BadInput, DeadlineExceeded, FileInUse, MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.base.units import format_bytes
-from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.formats.filenames import MANIFEST
+from meshinfer.prefix_cache.store import BlockStore, cache_directory
 from meshinfer.system.file_names import escaped
 from meshinfer.system.files import error_number, is_link, move, sync, write_atomically
 from meshinfer.system.host import user_id

@@ -22,7 +22,6 @@ from pathlib import Path
 from meshinfer import __version__
 from meshinfer.base.errors import CorruptModel, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models import engine_jobs
 from meshinfer.models.digests import joint_digest
 from meshinfer.models.disk import ModelsDirectory, directory_name, disk_errors, paths_like, publish_directory
@@ -50,6 +49,7 @@ from meshinfer.models.pull_clock import PullClock
 from meshinfer.models.stored_files import StoredFiles
 from meshinfer.models.stored_pieces import WholeModel, read_index, write_index
 from meshinfer.models.verification import VerifiedPieces
+from meshinfer.prefix_cache.store import BlockStore, cache_directory
 from meshinfer.system.files import (
     entries_of,
     move,

@@ -1,4 +1,4 @@
-"""A runner's side of a shared prefill (`serving.prefill`), in which several nodes prefill one prompt.
+"""A runner's side of a shared prefill (`sessions.shared_prefill`), in which several nodes prefill one prompt.
 
 The runner computes the prompt's chunks on some of its layers, and writes the resulting KV cache blocks to disk. It
 accepts one prompt at a time, and only while it has no session. An error aborts only that prompt, unless it is a device
@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import EngineFault, MeshinferError, NoRoom, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock
 from meshinfer.pipeline.caching.block_queue import BlockQueue
 from meshinfer.pipeline.caching.snapshots import choose_snapshots
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.planning.costs.chunks import reserved_scores
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, KvBlock
 from meshinfer.wire.images import check_ids
 from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PackedTensor, PrefillChunk, PrefillOpened
 from meshinfer.wire.records import OpenPrefill, PromptOutline, SessionFailed

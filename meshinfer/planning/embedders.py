@@ -1,6 +1,6 @@
 """Plans for embedding models and rerankers: the whole model on one device, the fastest first. Pure.
 
-Such a model has no KV cache and is never cut. It gets faster with further instances (`serving.embeddings`).
+Such a model has no KV cache and is never cut. It gets faster with further instances (`sessions.embeddings`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Plans a shared prefill (`serving.prefill`): which idle nodes compute which layers of one prompt. Pure.
+"""Plans a shared prefill (`sessions.shared_prefill`): which idle nodes compute which layers of one prompt. Pure.
 
 The *decoder* is the node that runs the unsplit model and will decode the response. Idle *helpers* prefill the first
 layers. The decoder prefills the last layers, so the helpers' KV blocks arrive while it is still computing.

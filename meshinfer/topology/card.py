@@ -115,7 +115,7 @@ class SeatReport:
         """The report without counters, and with progress rounded to 10 %. Any change in this form is announced at once.
 
         Counters wait for the node's next announcement, up to 4 s later. The seats of a superseded placement watch each
-        other's `sessions` counter (`serving.instances`), so they may disagree for that long on whether the last session
+        other's `sessions` counter (`node.instances`), so they may disagree for that long on whether the last session
         has ended.
         """
         return replace(
@@ -289,7 +289,7 @@ MAX_CLAIMS = 8
 
 @dataclass(frozen=True, slots=True)
 class MemoryClaim:
-    """Announces that requests at this node need memory that other models hold (`serving.placement.claims`)."""
+    """Announces that requests at this node need memory that other models hold (`placement.claims`)."""
 
     model_id: OptionalModelId
     holders: Annotated[tuple[WireModelId, ...], sized(0, MAX_CLAIMS)] = ()
@@ -308,7 +308,7 @@ MAX_MODEL_FAULTS = 32
 
 @dataclass(frozen=True, slots=True)
 class ModelFault:
-    """A GPU of the node computes one model wrongly (`serving.machine.layer_checks`)."""
+    """A GPU of the node computes one model wrongly (`machine.layer_checks`)."""
 
     model_digest: ShortText
     device_id: ShortText
@@ -463,7 +463,7 @@ class NodeCard:
     warning_topic: Annotated[str, sized(0, 64)] = ""
     """What `warning` is about (`wire.warning_topics`)."""
     is_idle: bool = False
-    """Whether the node has had no work of its own for a while. A mesh of idle nodes is dormant (`serving.dormancy`)."""
+    """Whether the node has had no work of its own for a while. A mesh of idle nodes is dormant (`node.dormancy`)."""
     is_dormant: bool = False
     """Whether the node repeats its card only rarely, and its memory figures may be stale."""
     claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()

@@ -1,6 +1,6 @@
 """The fields of a node's card that change while its agent runs, grouped by the module that writes them.
 
-All other fields are set once, in `agent_card`. `mesh.own_card` counts `incarnation` and `version`.
+All other fields are set once, in `agent.card`. `mesh.own_card` counts `incarnation` and `version`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class CardChanges(TypedDict, total=False):
 
     # agent
     api_url: str
-    # agent_card
+    # agent.card
     name: str
     load: float
     models: tuple[HeldModel, ...]
@@ -53,17 +53,17 @@ class CardChanges(TypedDict, total=False):
     warning_topic: str
     # mesh.links.coordinates
     coordinate: Coordinate | None
-    # serving.seats.service
+    # seats.service
     seats: tuple[SeatReport, ...]
     placements: tuple[Placement, ...]
     memory_promised_bytes: int
     blocked: tuple[NodeId, ...]
-    # serving.seats.backups
+    # seats.standbys
     backups: tuple[BackupReport, ...]
     on_battery: bool
-    # serving.seats.helping
+    # seats.helping
     helps: tuple[BackupReport, ...] | None
-    # serving.machine.hardware, which also resets `memory_usable_bytes` and `speeds` when the hardware changes
+    # machine.hardware, which also resets `memory_usable_bytes` and `speeds` when the hardware changes
     accelerator: str
     computes_float32: bool
     keeps_weights: bool
@@ -71,42 +71,42 @@ class CardChanges(TypedDict, total=False):
     memory_total_bytes: int
     runner_overhead_bytes: int
     gpu_interruptions: int
-    # serving.machine.usable_memory
+    # machine.usable_memory
     memory_usable_bytes: int
     memory_ceiling_bytes: int
-    # serving.machine.devices
+    # machine.devices
     engines: tuple[EngineName, ...]
     devices: tuple[Device, ...]
     pools: tuple[MemoryPool, ...]
     device_faults: tuple[str, ...]
-    # serving.machine.layer_checks
+    # machine.layer_checks
     model_faults: tuple[ModelFault, ...]
-    # serving.machine.node_probes, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
+    # machine.node_probes, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
     speeds: tuple[KindSpeed, ...]
-    # serving.machine.disk_probe
+    # machine.disk_probe
     disk_bytes_per_second: float
     disk_read_bytes_per_second: float
-    # serving.model_files.spare_layers
+    # failover.spare_layers
     disk_use: DiskUse | None
-    # serving.records.registry
+    # node.records.registry
     model_records: str
-    # serving.caches.control
+    # node.cache_control
     stores_cache: bool
     cache_rules: CacheRules
-    # serving.caches.sync
+    # failover.replicas.sync
     replicas: tuple[ReplicaReport, ...]
-    # serving.placement.demand
+    # placement.demand
     keep_alive_seconds: float
     pinned: tuple[ModelId, ...]
     takes_copies: bool
-    # serving.placement.claims
+    # placement.claims
     claims: tuple[MemoryClaim, ...]
-    # serving.placement.request_routing
+    # placement.request_routing
     request_sizes: tuple[RequestSizes, ...]
-    # serving.pausing, and `ThisNode.start_draining` when the node leaves
+    # agent.pausing, and `ThisNode.start_draining` when the node leaves
     draining: bool
     paused: bool
-    # serving.dormancy
+    # node.dormancy
     is_idle: bool
     is_dormant: bool
 

@@ -1,6 +1,6 @@
 """The interface to the control-plane network between agents.
 
-Two implementations: `transport.libp2p` and the simulated `testing.network.SimNetwork`; one
+Two implementations: `transport.libp2p` and the simulated `extras.simulator.network.SimNetwork`; one
 conformance suite runs against both. The interface is for small messages; activations use direct
 connections (`transport.tls`).
 

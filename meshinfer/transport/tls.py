@@ -79,7 +79,7 @@ ASK_AFTER_SECONDS, ASK_EVERY_SECONDS, ASKED_TIMES = 3, 1, 4
 
 A silent connection is closed after 7 s in all. The system's default of two hours is longer than any response takes.
 
-- After a suspend, the other side has most likely closed the connection (`serving.seats.held_runner`) while this side
+- After a suspend, the other side has most likely closed the connection (`seats.held_runner`) while this side
   could not receive the close.
   Keep-alive detects this within 3 s of resuming.
 - The mesh declares a silent node dead before the 7 s are over. If the mesh still reaches the node over another of its

@@ -1,4 +1,4 @@
-"""Control messages with which a node lists and fetches the blocks in another node's prefix cache (`serving.caches`)."""
+"""Control messages with which a node lists and fetches the blocks in another node's prefix cache (`failover.replicas`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.units import GIB
 from meshinfer.base.wire_ids import WireModelId
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, Digest
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, Digest
 from meshinfer.topology.card import Count
 from meshinfer.topology.placement import EngineName, LayerIndex, Placement
 

@@ -1,4 +1,4 @@
-"""The messages that keep copies of detached requests on several nodes (`serving.detached`)."""
+"""The messages that keep copies of detached requests on several nodes (`jobs`)."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import format_list, format_wait
 
 FailoverStep = Literal["wait", "repair", "switch", "on_disk", "return", "displaced", "restore"]
-"""The next step of a model's failover (`serving.placement.interruptions`).
+"""The next step of a model's failover (`failover.interruptions`).
 
 `displaced` means that the model cannot currently use the placement that a user chose. `restore` moves it back there.
 """

@@ -1,4 +1,4 @@
-"""The entries of a node's log, and the call that reads those of another node (`serving.logs`)."""
+"""The entries of a node's log, and the call that reads those of another node (`node.logs`)."""
 
 from __future__ import annotations
 

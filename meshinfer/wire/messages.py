@@ -571,7 +571,7 @@ CACHE = "cache"
 class CacheRequest:
     """Request: apply the caller's cache rules.
 
-    Unlike gossip, it is acknowledged, with a `caches.privacy.CacheReport`.
+    Unlike gossip, it is acknowledged, with a `prefix_cache.privacy.CacheReport`.
     """
 
     rules: CacheRules

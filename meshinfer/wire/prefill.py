@@ -1,4 +1,4 @@
-"""The messages of a shared prefill (`serving.prefill`).
+"""The messages of a shared prefill (`sessions.shared_prefill`).
 
 Between the origin and the runner of each stage, as records:
 
@@ -16,8 +16,8 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.wire_ids import WireInstanceId, WireNodeId, WireSessionId
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind
 from meshinfer.planning.costs.chunk_rule import SHARED_CHUNK_BYTES
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind
 from meshinfer.topology.card import Count, Epoch
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.blocks import MAX_LISTED, BlockPart, Series

@@ -174,7 +174,7 @@ class OpenSession:
     """The images whose image ids appear in `token_ids`."""
     cache_salt: CacheSalt = ""
     yields: bool = False
-    """Whether the session may only run alone, failing with `queue_full` otherwise (`serving.sessions.idle_prefill`)."""
+    """Whether the session may only run alone, failing with `queue_full` otherwise (`sessions.idle_prefill`)."""
     scores_from: Position = 0
     """The first prompt position whose log-probability is returned in `PromptScores`. 0 disables prompt scoring."""
     takeover: Annotated[int, at_least(0)] = 0

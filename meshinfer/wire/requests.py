@@ -29,7 +29,7 @@ class RanOn:
 
 @dataclass(frozen=True, slots=True)
 class Takeover:
-    """Marks a request that another origin began (`serving.detached`)."""
+    """Marks a request that another origin began (`jobs`)."""
 
     epoch: int
     """The epoch of the request's journal. The session replaces an open one with the same id and a lower epoch."""
@@ -129,7 +129,7 @@ class Generated:
     drafts: DraftCounts | None = field(default=None, compare=False)
     """What this token adds to the response's draft token counts. Set only in a speculative step."""
     helper_ids: tuple[NodeId, ...] = field(default=(), compare=False)
-    """The helper nodes that computed some layers of the prompt in a shared prefill (`serving.prefill`)."""
+    """The helper nodes that computed some layers of the prompt in a shared prefill (`sessions.shared_prefill`)."""
     is_from_disk: bool = field(default=False, compare=False)
     """Whether this token was computed with experts read from disk, because a node is absent."""
     prompt_scores: tuple[Generated, ...] = field(default=(), repr=False)

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import trio
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.witness import run_repeatably
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.testing.witness import run_repeatably
 from scripts.bench.tables import header, row
 from tests.tools.timed_mesh import CABLE, DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLan, SimLaptop, TimedMesh
 

@@ -39,9 +39,9 @@ import httpx
 import psutil
 
 from meshinfer.base.units import GIB, MIB, format_bytes, parse_bytes
-from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.machine.speed_book import IDLE_LOAD
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.machine.speed_book import IDLE_LOAD
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.system.hardware.disk_speed import EXTENT_BYTES, READERS
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from scripts.bench.gguf_shapes import HYBRID_MOE

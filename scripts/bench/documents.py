@@ -16,9 +16,9 @@ from unittest.mock import patch
 
 from playwright.sync_api import sync_playwright
 
-from meshinfer.documents.process import DocumentProcess
+from meshinfer.extras.documents.process import DocumentProcess
+from meshinfer.parsers.process import Confinement, Parser
 from meshinfer.system.confinement.process import UNCONFINED
-from meshinfer.wire.parser_process import Confinement, Parser
 from scripts.bench.assets import chromium
 from scripts.bench.tables import header, row, spread
 

@@ -18,11 +18,11 @@ import trio
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.mesh.announcement import Heard, sign
 from meshinfer.mesh.gossip import ANSWER_BYTES, OVERHEAD_BYTES
 from meshinfer.mesh.view import View
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.transport.libp2p import Libp2pSettings, Libp2pTransport

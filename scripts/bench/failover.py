@@ -40,7 +40,7 @@ from tokenizers import Tokenizer
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.system.agent_process import RunningAgent
 from scripts.bench import assets
 from scripts.bench.prefix_cache import WORDS

@@ -43,10 +43,10 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.network import GOSSIP, SimNetwork
+from meshinfer.extras.simulator.phantoms import forty_sites
+from meshinfer.extras.simulator.probes import SimProbes
 from meshinfer.mesh import announcement, gossip
-from meshinfer.testing.network import GOSSIP, SimNetwork
-from meshinfer.testing.phantoms import forty_sites
-from meshinfer.testing.probes import SimProbes
 from meshinfer.wire.messages import PING, PING_FOR_ME, PULL_VIEW, VIEW_DIGESTS
 from scripts.bench.gossip_crowd import Crowd, CrowdNetwork
 from tests.sim.simulated_mesh import SimulatedMesh

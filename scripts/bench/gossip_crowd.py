@@ -14,14 +14,14 @@ from random import Random
 import trio
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.network import SimNetwork, SimTransport
+from meshinfer.extras.simulator.phantoms import Phantom
+from meshinfer.extras.simulator.probes import SimProbes
 from meshinfer.mesh.announcement import QUIET_PERIOD_SECONDS, sign
 from meshinfer.mesh.gossip import ANSWER_BYTES, OVERHEAD_BYTES
 from meshinfer.mesh.neighbours import rarity, wanted
 from meshinfer.mesh.view import View
-from meshinfer.testing.cards import node_card
-from meshinfer.testing.network import SimNetwork, SimTransport
-from meshinfer.testing.phantoms import Phantom
-from meshinfer.testing.probes import SimProbes
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.link import Link
 from meshinfer.transport.base import MAX_GOSSIP_BYTES

@@ -28,12 +28,12 @@ from unittest.mock import patch
 import psutil
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockNames, CacheKind, KvBlock
-from meshinfer.caches.index import BlockIndex, create_tables
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.announcement import check, sign
 from meshinfer.models.sources.other_stores import find_model
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockNames, CacheKind, KvBlock
+from meshinfer.prefix_cache.index import BlockIndex, create_tables
 from meshinfer.system.processes import MessageSocket
-from meshinfer.testing.cards import node_card
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.process import GrammarFollower, vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar

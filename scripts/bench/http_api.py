@@ -42,7 +42,7 @@ import trio
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.config import Settings
-from meshinfer.serving.sessions.events import EventStream
+from meshinfer.sessions.events import EventStream
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 from tests.tools.backend import MODEL_ID, NODE_IDS, FakeBackend, Script
 

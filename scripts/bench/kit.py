@@ -27,7 +27,7 @@ from meshinfer.models.store import ModelStore
 from scripts.bench.assets import run
 from scripts.bench.gguf_shapes import whole_depth_gguf
 from scripts.bench.tables import header, row, spread
-from tests.cli.kit.laptops import ASK, COMMAND, STICK, DebianLaptop
+from tests.extras.kits.laptops import ASK, COMMAND, STICK, DebianLaptop
 from tests.tools.real_agents.machines import CabledMachines
 from tests.tools.small_model import link_store, small_model_store
 

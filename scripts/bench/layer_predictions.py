@@ -35,10 +35,10 @@ from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine.speed import RUNNER_GRAPHS, measure_speeds
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
+from meshinfer.machine.speed_process import MEASURING_SECONDS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.serving.machine.speed_process import MEASURING_SECONDS
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 from meshinfer.wire.speed_probe import LayerShape

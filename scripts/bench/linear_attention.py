@@ -20,14 +20,14 @@ from typing import Any
 import trio
 
 from meshinfer.base.ids import ModelId
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.machine.speed_book import wanted_kinds
+from meshinfer.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.machine.speed_book import wanted_kinds
-from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology

@@ -20,9 +20,9 @@ from typing import NamedTuple
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB
+from meshinfer.machine.speed_book import DISTURBED_AGAIN_SECONDS, IDLE_LOAD
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.machine.speed_book import DISTURBED_AGAIN_SECONDS, IDLE_LOAD
 from scripts.bench import assets
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf
 from scripts.bench.llama_bench import LlamaBench, Rates, shown

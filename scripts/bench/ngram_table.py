@@ -20,9 +20,9 @@ import psutil
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, format_bytes
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.guarantees import ObservedAnswer
 from scripts.bench import assets
 from scripts.bench.disk_failover import evict
 from scripts.bench.gguf_shapes import SHAPES, shaped_gguf

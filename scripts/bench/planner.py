@@ -3,7 +3,7 @@
     python -m scripts.bench.planner [--repeats 5] [--nodes 32 1000] [--layers 160]
 
 Planning computes in one thread, so the CPU time of this process is measured, which other programs hardly change. Machines and links
-are invented (`meshinfer.testing.phantoms`), with another seed for each repeat. The topology is made again each time, so nothing
+are invented (`meshinfer.extras.simulator.phantoms`), with another seed for each repeat. The topology is made again each time, so nothing
 is cached. The time includes everything in a preview: pipelines, tensor groups and combinations of both, the nodes that are left
 out, refusals, reasons, and the topology's digest. Up to 40 nodes share one network; more are spread over forty sites.
 """
@@ -14,9 +14,19 @@ import argparse
 import time
 from random import Random
 
+from meshinfer.extras.simulator.phantoms import (
+    FAST,
+    MIDDLING,
+    SLOW,
+    WIFI,
+    WIRE,
+    Phantom,
+    PhantomNode,
+    dense_model,
+    forty_sites,
+)
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.phantoms import FAST, MIDDLING, SLOW, WIFI, WIRE, Phantom, PhantomNode, dense_model, forty_sites
 from meshinfer.topology.graph import Topology
 from scripts.bench.tables import header, row, spread
 

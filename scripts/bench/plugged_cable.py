@@ -20,7 +20,7 @@ from statistics import median
 import httpx
 
 from meshinfer.base.units import MIB
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from scripts.bench.tables import header, row, spread
 from tests.tools.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, agent_group
 from tests.tools.real_agents.stream_client import Question, ask

@@ -45,16 +45,16 @@ import trio
 
 from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.base.ids import ModelId
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.machine.other_programs import LOOK_SECONDS
+from meshinfer.machine.speed_book import wanted_kinds
+from meshinfer.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.prediction import Prediction
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.machine.other_programs import LOOK_SECONDS
-from meshinfer.serving.machine.speed_book import wanted_kinds
-from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.system import agent_process
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology

@@ -13,7 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from meshinfer.base.units import MIB
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from scripts.bench.tables import header, row, spread
 from tests.tools.real_agents.agent_group import MODEL, AgentGroup, AgentGroupError, agent_group, wait_for
 from tests.tools.real_agents.stream_client import Question, ask

@@ -6,7 +6,7 @@ Every pair of machines has a cable and a network of its own, so traffic on one c
     slow    the same, with `tc tbf` at both ends: a token bucket that lets small messages through at full speed
     long    a pair of taps, and a thread in this process that passes each Ethernet frame on after a delay
 
-The delay is in the Ethernet frames, because the fault proxy of `meshinfer.testing` needs to know the ports of connections, and a
+The delay is in the Ethernet frames, because the fault proxy of `meshinfer.extras.simulator` needs to know the ports of connections, and a
 runner chooses its own. `tc netem` could do the same, but many kernels lack it.
 """
 

@@ -14,8 +14,8 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshinfer.testing.cluster import Cluster, at_once
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.extras.simulator.cluster import Cluster, at_once
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 from tests.api.api_server import running
 from tests.api.call_clients import ARGUMENTS, CALL, PROTOCOLS, Seen, ask
@@ -51,7 +51,7 @@ class ClusterBackend(FakeBackend):
             return replace(event, token_id=spelled[event.index])
 
         self._simulate(True)
-        async with origin.serving.sessions.generate(cluster.request(PROMPT, len(spelled), SEED, 600)) as events:
+        async with origin.services.sessions.generate(cluster.request(PROMPT, len(spelled), SEED, 600)) as events:
             yield SimpleNamespace(receive=receive)
         self._simulate(False)
 

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from meshinfer.base.decoding import decode_with_guess, detect_encoding, guess_notice
-from meshinfer.documents.formats import is_binary
+from meshinfer.parsers.formats import is_binary
 
 
 @pytest.mark.parametrize(

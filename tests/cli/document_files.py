@@ -9,7 +9,7 @@ from pathlib import Path
 import PIL.Image
 import PIL.ImageDraw
 
-from tests.documents.producers import office_file
+from tests.extras.documents.producers import office_file
 
 LETTER = "The rent is 950 EUR."
 

@@ -25,10 +25,10 @@ from meshinfer.cli.app import app
 from meshinfer.cli.engine import extras as offer
 from meshinfer.cli.engine import install, wheels
 from meshinfer.cli.engine.install import compile_progress
+from meshinfer.cli.installed_wheels import needed, pack
 from meshinfer.cli.output.terminal import err
-from meshinfer.cli.share.wheels import needed, pack
+from meshinfer.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
-from meshinfer.serving.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.system.hardware.cpu import cpu_flags
 from meshinfer.system.hardware.nvidia import Gpu
 from meshinfer.system.host import AMD, INTEL, NVIDIA

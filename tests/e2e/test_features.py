@@ -27,14 +27,13 @@ from tokenizers import Tokenizer, pre_tokenizers
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.cli.conversation.repl import Conversation
+from meshinfer.cli.chat.repl import Conversation
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import end
 from tests import slow_except
-from tests.caches.store_kit import plain_share
 from tests.cli.document_files import letter, write_files
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, instances, local_mesh, wait_until
 from tests.e2e.vision_mesh import picture, question_about
@@ -45,6 +44,7 @@ from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.gguf.stored_kit import k_quant_stored
 from tests.engine.mlx.mtp_kit import add_tokenizer, write_checkpoint
 from tests.engine.mlx.vision_models import write_model
+from tests.prefix_cache.store_kit import plain_share
 from tests.real_ollama import run_with_torch
 from tests.tools.small_model import small_model_store
 from tests.tools.text import THINKING_TEMPLATE, write_tiny_text

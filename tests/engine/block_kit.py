@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.ids import ModelId, SessionId
-from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
 from meshinfer.pipeline.caching.prefix_cache import Trace
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.prefix_cache.blocks import BlockNames, CacheKind, KvBlock
 
 KIND = CacheKind(ModelId("tiny"), "digest", "any", "any")
 

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 import trio
 
-from meshinfer.serving.machine.layer_jobs import DeviceCheck, confirmed_check
+from meshinfer.machine.layer_jobs import DeviceCheck, confirmed_check
 from meshinfer.wire.layer_check import RESULTS_FILE, CheckedPart, CheckOrder
 
 ROOT = Path(__file__).parents[2]

@@ -19,8 +19,10 @@ import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
+from meshinfer.extras.simulator.exact_answers import exact_token
+from meshinfer.extras.simulator.exact_engine import ExactEngine
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.models.formats.gguf import read_model_header
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
@@ -32,9 +34,7 @@ from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.pipeline.speculation.speculative import Drafting
 from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.testing.exact_answers import exact_token
-from meshinfer.testing.exact_engine import ExactEngine
-from meshinfer.testing.first_stage import FirstStage
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, PromptOutline, Sampling

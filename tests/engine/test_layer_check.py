@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshinfer.serving.machine.layer_jobs import DeviceCheck, check_device, confirmed_check
+from meshinfer.machine.layer_jobs import DeviceCheck, check_device, confirmed_check
 from meshinfer.wire.layer_check import LM_HEAD, CheckedPart, CheckOrder, StepError
 from tests.engine.layer_errors import FAULTS, checked, honest_sweeps
 from tests.engine.llama.faulty_gpu import GPU, linux_only, plug_in

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.caches.blocks import BlockNames
 from meshinfer.engine.interface import EngineStage
 from meshinfer.engine.llama.loading.cuts import legal_cuts
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.models.formats.gguf import read_header
+from meshinfer.prefix_cache.blocks import BlockNames
 from tests import slow_except
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.test_blocks import WITH_BLOCKS, Payloads, Stages, blocks_of, text_of

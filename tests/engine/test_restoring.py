@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from meshinfer.caches.store import BlockStore
 from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepControl
 from tests.engine.test_conformance import SUBJECTS, WITH_STATE, Model, Pipeline

@@ -21,7 +21,7 @@ from meshinfer.engine.mlx.loading import headers
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.loading.tensor_uses import recorded_tensors
 from meshinfer.engine.mlx.machine.platform import prepare_process
-from meshinfer.serving.machine.facts import mlx_channels
+from meshinfer.machine.facts import mlx_channels
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.installer import free_libraries
 from meshinfer.system.native import llama_binding

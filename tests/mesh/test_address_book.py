@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.address_book import MAX_NODES, AddressBook
 from meshinfer.mesh.addresses import nearness, worth_dialling
 from meshinfer.mesh.dial_plan import COURTESY_SECONDS, MAX_WAIT_SECONDS, OLD_WAIT_SECONDS, Dial, DialPlan
@@ -20,7 +21,6 @@ from meshinfer.mesh.links.far_links import MAX_WANTED
 from meshinfer.mesh.neighbours import FULL_MESH_NODES, NEIGHBOURS, Wanted, most_wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.pinger import PingEstimate
-from meshinfer.testing.cards import node_card
 from tests.system.privacy_kit import is_private
 
 A, B = NodeId("a"), NodeId("b")

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.announcement import (
     PERIOD_SECONDS,
     QUIET_PERIOD_SECONDS,
@@ -15,7 +16,6 @@ from meshinfer.mesh.announcement import (
 )
 from meshinfer.mesh.membership import FailureTimeouts
 from meshinfer.mesh.view import Bounds
-from meshinfer.testing.cards import node_card
 
 CARD = node_card(NodeId("n"))
 LONG_AGO, NOW = 0.0, 1000.0

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.discovery import Discovery, read_hint
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
-from meshinfer.testing.cards import node_card
 from tests.transport.real_transports import PATIENCE_SECONDS, Nodes, until
 
 

@@ -6,9 +6,9 @@ import random
 from pathlib import Path
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.links.coordinates import FROM_NODES, TOLD_APART_SECONDS, OwnCoordinate, at_origin
 from meshinfer.mesh.own_card import OwnCard
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.graph import Topology
 
 

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.announcement import Heard, check, sign
 from meshinfer.mesh.gossip import MAX_ANNOUNCED_LINKS, MAX_ANNOUNCED_SUSPECTS
 from meshinfer.mesh.neighbours import FULL_MESH_NODES
 from meshinfer.mesh.own_card import MAX_CARD_BYTES
 from meshinfer.mesh.view import Bounds, View, slice_of
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.link import Link
 from meshinfer.transport.base import MAX_GOSSIP_BYTES

@@ -19,7 +19,7 @@ from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import follow
 from meshinfer.models.sources.followed import source_now
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.records.files import read_records
+from meshinfer.node.records.files import read_records
 from meshinfer.system.files import remove_tree
 from tests.models.sources import test_local as local
 from tests.models.sources.test_local import (

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from meshinfer.api.naming.model_names import ModelNames
 from meshinfer.base.ids import ModelId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.lineage import PUBLIC, lineage_at
 from meshinfer.models.versions import displaced_versions, namesake_records, versions_in
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import HeldModel, ModelVersion, NodeCard
 from meshinfer.wire.model_records import PULLED, ModelRecord
 

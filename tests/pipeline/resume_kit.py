@@ -22,11 +22,11 @@ from meshinfer.engine.mlx.loading.loader import open_model
 from meshinfer.engine.mlx.loading.structure import Structure
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
-from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Frame

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.caches.store import BlockStore
 from meshinfer.engine.llama.loading.cuts import layer_count
 from meshinfer.models.formats.gguf import read_header
+from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.wire.runner_control import Linked, LoadSeat, Rebind, StopRunner
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.pipeline.pipeline_kit import INSTANCE, PipelineUnderTest, plain_greedy, session, write_tiny_llama

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.serving.seats.runner_process import RunnerProcess
+from meshinfer.seats.runner_process import RunnerProcess
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.origin_channel import open_origin_channel

@@ -16,9 +16,9 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.caching.prefix_cache import SessionTable
 from meshinfer.pipeline.connections.channel import Channel
-from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, Prefilled, Sampling

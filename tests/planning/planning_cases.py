@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.search.pipelines import hop_nanoseconds
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

@@ -3,10 +3,10 @@
 from dataclasses import replace
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.files.downloads import fetches
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from tests.planning.planning_cases import mesh
 
 CARD = model_card(extra="vlm")

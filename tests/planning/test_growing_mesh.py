@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card, node_card, with_experts
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.costs.cost import HYSTERESIS
 from meshinfer.planning.files.downloads import fetches
@@ -19,7 +20,6 @@ from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.search.improvements import Improvements
 from meshinfer.planning.search.stage_hosts import REQUESTS_PER_MOVE
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card, with_experts
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

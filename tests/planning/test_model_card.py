@@ -4,8 +4,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
 from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, LayerCard, ModelCard, TensorBytes
-from meshinfer.testing.cards import model_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.wire.codec import decode, encode
 from tests.planning.planning_cases import models

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.costs.measured import UNMEASURED_DISK
 from meshinfer.planning.model_card import TensorBytes
@@ -18,7 +19,6 @@ from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

@@ -77,7 +77,7 @@ def last_name(function: ast.expr) -> str:
 def test_live_code_always_passes_the_salt() -> None:
     root = Path(meshinfer.__file__).parent
     files = {path.relative_to(root).as_posix(): path for path in root.rglob("*.py")}
-    live = (name for name in files if not name.startswith(("_vendor/", "testing/")))
+    live = (name for name in files if not name.startswith(("_vendor/", "extras/simulator/")))
     assert omissions({name: files[name].read_text(encoding="utf-8") for name in live}) == []
 
 

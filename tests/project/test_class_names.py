@@ -13,9 +13,9 @@ DEFINITION = re.compile(r"^(?:(class) )?([A-Z][a-z]\w*)\b(?=[(:\[]|(?:: \w+)? = 
 """A public class, or another name of a type."""
 SAME_MEANING = {
     "ChatBody": "the request for a chat, in OpenAI's and in Ollama's protocol",
-    "Mesh": "serving's protocol for the class in `mesh`",
-    "OriginChannel": "serving's protocol for the class in `transport`",
-    "Watch": "serving's protocol for the class in `base`",
+    "Mesh": "node's protocol for the class in `mesh`",
+    "OriginChannel": "node's protocol for the class in `transport`",
+    "Watch": "node's protocol for the class in `base`",
 }
 
 

@@ -18,7 +18,7 @@ SAME_ON_ALL_SYSTEMS = (
     *("tests/planning/", "tests/sim/", "tests/releases/", "tests/project/", "tests/cli/commands/test_status.py"),
     "tests/api/web/",
     # They need Linux's tools.
-    *("tests/cli/kit/test_blank_laptops.py", "tests/e2e/machine/", "tests/engine/llama/test_kernel_build.py"),
+    *("tests/extras/kits/test_blank_laptops.py", "tests/e2e/machine/", "tests/engine/llama/test_kernel_build.py"),
 )
 TESTED_THROUGH = {
     "meshinfer.system.confinement.readable": "tests/system/confinement/test_attempts.py",

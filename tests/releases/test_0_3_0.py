@@ -14,8 +14,8 @@ import pytest
 
 from meshinfer.system.agent_process import RunningAgent, agent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, load_or_make
-from tests.caches.store_kit import plain_share
 from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances, wait_until
+from tests.prefix_cache.store_kit import plain_share
 from tests.releases.conftest import DATA, copy_home
 
 pytestmark = pytest.mark.ci

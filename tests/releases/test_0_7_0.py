@@ -16,7 +16,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.parts import read_description
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.placement.chosen_placements import FILE_NAME
+from meshinfer.placement.chosen_placements import FILE_NAME
 from meshinfer.system.agent_process import agent
 from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import ChosenPlacement

@@ -19,8 +19,8 @@ from meshinfer.api.security.sign_in import CookieSigners
 from meshinfer.cli.app import app
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.config import Settings
-from meshinfer.serving.detached.tombstones import Tombstones
-from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.jobs.tombstones import Tombstones
+from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.system.agent_process import RunningAgent, agent
 from tests.e2e.mesh import PLACE_SECONDS, instances, wait_until
 from tests.releases.conftest import DATA, home_with_batches

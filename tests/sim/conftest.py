@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 import trio
 
-from meshinfer.testing.clocks import EPOCH_SECONDS, shared_time
-from meshinfer.testing.cluster import at_once
+from meshinfer.extras.simulator.clocks import EPOCH_SECONDS, shared_time
+from meshinfer.extras.simulator.cluster import at_once
 
 
 @pytest.fixture(scope="module", autouse=True)

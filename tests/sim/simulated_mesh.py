@@ -13,11 +13,11 @@ from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.network import SimNetwork, SimTransport
+from meshinfer.extras.simulator.probes import SimProbes
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
-from meshinfer.testing.cards import node_card
-from meshinfer.testing.network import SimNetwork, SimTransport
-from meshinfer.testing.probes import SimProbes
 from tests import examples
 
 

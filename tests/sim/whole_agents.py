@@ -11,11 +11,11 @@ from trio.testing import MockClock
 
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.wire.messages import Place
 
 SMALL_MODEL = model_card(layer_bytes=(8 * MIB,) * 4)
@@ -29,7 +29,7 @@ def cluster_of_small_model(**settings: object) -> Cluster:
 async def place(cluster: Cluster, through: SimNode, on: SimNode, workload: Workload) -> InstanceId:
     """One more instance of SMALL_MODEL, which `through` sees ready."""
     ask = Place(SMALL_MODEL.model_id, workload, Constraints(nodes=(on.node_id,)))
-    instance_id = (await through.serving.planner_client.place(ask)).instance_id
+    instance_id = (await through.services.planner_client.place(ask)).instance_id
 
     def is_ready() -> bool:
         return (instance_id, "ready") in [(each.instance_id, each.state) for each in through.instances()]

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from meshinfer.cli.share.wheels import pack
+from meshinfer.cli.installed_wheels import pack
 from meshinfer.system import locked_install
 from tests.outside_tools import required_program
 

@@ -26,24 +26,24 @@ from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId, digest_hex, instance_id_for
 from meshinfer.base.units import GIB, MIB, format_bytes
-from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
-from meshinfer.caches.limits import CacheLimits
-from meshinfer.caches.privacy import CachePrivacy
-from meshinfer.caches.store import BlockStore
+from meshinfer.jobs.requests import DetachedRequests
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.progress import Progress
+from meshinfer.node.cache_control import CacheReports
+from meshinfer.node.instances import Instance
+from meshinfer.node.model_files.pulls import Pulls
+from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.caches.control import CacheReports
-from meshinfer.serving.detached.requests import DetachedRequests
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.model_files.pulls import Pulls
-from meshinfer.serving.records.registry import ModelRegistry
-from meshinfer.serving.sessions.events import EventStream
-from meshinfer.serving.sessions.idle_prefill import IdlePrefill
-from meshinfer.serving.sessions.loading import Load
+from meshinfer.prefix_cache.blocks import BlockNames, CacheKind, KvBlock
+from meshinfer.prefix_cache.limits import CacheLimits
+from meshinfer.prefix_cache.privacy import CachePrivacy
+from meshinfer.prefix_cache.store import BlockStore
+from meshinfer.sessions.events import EventStream
+from meshinfer.sessions.idle_prefill import IdlePrefill
+from meshinfer.sessions.loading import Load
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology

@@ -3,7 +3,7 @@
     Scenario ──► executed on simulated agents (`chaos_simulation`) or on real processes (`chaos_agents`)
                      │ one `ObservedAnswer` per client, one `Reading` per node before and after
                      ▼
-                 `meshinfer.testing.guarantees`: the same checks for both
+                 `meshinfer.extras.simulator.guarantees`: the same checks for both
 
 A scenario does not say how its faults are made, so the same list works for both. The run's seed determines which node
 plays which part and at which token it is hit; a failed run prints its seed.
@@ -23,14 +23,14 @@ from itertools import product
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from meshinfer.topology.placement import DIRECT, RING, ChannelKind, Placement, Seat, Strategy
 
 HOUR_SECONDS = 3600.0
 """Error of a wrong clock."""
 FREED_SECONDS = 12.0
 """An origin that stops or is cut off leaves the view after 3 s, or 7 s on a slow network. Then it has another 5 s to come
-back (`serving.seats.held_runner`)."""
+back (`seats.held_runner`)."""
 LEAST_SLEEP_SECONDS = 10.0
 """Between two wakes of a closed Mac."""
 UNNOTICED_SECONDS = 8.0

@@ -2,8 +2,8 @@
 
     outcome = play(scenario, seed)
 
-Agents, planner, membership and sessions are the product's own code (`testing.cluster`). The runners are the exact engine
-(`testing.engine`), so every token of every answer is known in advance. At least three clients ask at once. The progress of
+Agents, planner, membership and sessions are the product's own code (`extras.simulator.cluster`). The runners are the exact engine
+(`extras.simulator.engine`), so every token of every answer is known in advance. At least three clients ask at once. The progress of
 the first determines when faults are made; the others use origins that no fault hits. When all answers and faults have
 ended, the state of the nodes is checked.
 """
@@ -25,24 +25,32 @@ import trio
 from meshinfer.base.errors import CorruptModel, MeshinferError, NoRoom
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.base.units import MIB
-from meshinfer.planning.failover.replicas import replica_node
-from meshinfer.planning.model_card import MtpCard, TensorBytes
-from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, with_experts
-from meshinfer.testing.clocks import (
+from meshinfer.extras.simulator.cards import model_card, with_experts
+from meshinfer.extras.simulator.clocks import (
     NodeClocks,
     later_clock,
     separate_clocks,
     shared_time,
     sleep_until_shared,
 )
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeRunner
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_images import SMALL_ENCODER, exact_image, exact_prompt, with_prompt
-from meshinfer.testing.fake_channel import certificate_of
-from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations
-from meshinfer.testing.witness import NODE_BYTES, SPEED, StepWitness, come_to_rest, meet, read_node, run_repeatably
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeRunner
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_images import SMALL_ENCODER, exact_image, exact_prompt, with_prompt
+from meshinfer.extras.simulator.fake_channel import certificate_of
+from meshinfer.extras.simulator.guarantees import ObservedAnswer, Reading, answer_violations
+from meshinfer.extras.simulator.witness import (
+    NODE_BYTES,
+    SPEED,
+    StepWitness,
+    come_to_rest,
+    meet,
+    read_node,
+    run_repeatably,
+)
+from meshinfer.planning.failover.replicas import replica_node
+from meshinfer.planning.model_card import MtpCard, TensorBytes
+from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.placement import DIRECT
 from meshinfer.topology.speed import KindSpeed, LinkSpeed, NodeSpeed
 from meshinfer.transport.certificates import fingerprint
@@ -186,9 +194,9 @@ class _Run:
             await self._raise_firewalls()
         if self.scenario.is_measured:
             for node in cluster.nodes:
-                node.serving.this_node.announce(speeds=(KindSpeed(cluster.model.weight_kind, NODE_SPEED),))
+                node.services.this_node.announce(speeds=(KindSpeed(cluster.model.weight_kind, NODE_SPEED),))
             await trio.sleep(PLACING_SECONDS)
-        serving = cluster.nodes[0].serving
+        serving = cluster.nodes[0].services
         with cluster.nodes[0].clocks.worn():
             constraints = Constraints(strategy=self.form.strategy, channel=self.form.channel)
             preview = await serving.planner.preview(cluster.model.model_id, self.workload, constraints)
@@ -309,7 +317,7 @@ class _Run:
         with origin.clocks.worn(), trio.CancelScope() as connection:
             self._connections[origin.node_id].append((connection, answer))
             try:
-                async with origin.serving.sessions.generate(request) as events:
+                async with origin.services.sessions.generate(request) as events:
                     async for event in events:
                         self._take(answer, event)
             except MeshinferError as error:
@@ -358,7 +366,7 @@ class _Run:
     async def _become_dormant(self) -> None:
         """Wait until all nodes are dormant and their announcements have slowed, then make the faults of that moment."""
         nodes = self.cluster.nodes
-        await self.cluster.until(lambda: all(each.serving.this_node.dormancy.is_dormant for each in nodes), 120)
+        await self.cluster.until(lambda: all(each.services.this_node.dormancy.is_dormant for each in nodes), 120)
         await trio.sleep(self.rng.uniform(15, 135))
         for fault in self.scenario.faults:
             if fault.moment == "dormant":
@@ -525,7 +533,7 @@ class _Run:
     async def _fill_disk(self, node: SimNode, fault: Fault) -> None:
         """Loads fail at once, but the node's card shows the reason only later."""
         self._harm_cache(node, replace(fault, deed="fill cache"))
-        this_node, fabric = node.serving.this_node, self.cluster.fabric
+        this_node, fabric = node.services.this_node, self.cluster.fabric
         if lacks_files := not this_node.own_card().seats:
             failure, others = RunnerFailed(NoRoom.code, "the disk is full"), fabric.load_failure
             fabric.load_failure = lambda node_id: failure if node_id == node.node_id else others(node_id)
@@ -545,7 +553,7 @@ class _Run:
             runner.die(error)
 
     def _harm_cache(self, node: SimNode, fault: Fault) -> None:
-        store, model, sync = node.block_store, self.cluster.model, node.serving.cache_sync
+        store, model, sync = node.block_store, self.cluster.model, node.services.cache_sync
         assert sync is not None
         fetch = sync.exchange.fetch
 
@@ -579,7 +587,7 @@ class _Run:
     async def _leave(self, node: SimNode) -> None:
         """Let the node leave as the agent does, then end its process."""
         with node.clocks.worn():
-            await node.serving.leave("node left")
+            await node.services.leave("node left")
             await node.mesh.leave()
         for connection, _ in self._connections.pop(node.node_id, ()):
             connection.cancel()  # clients whose answers have ended do not notice

@@ -7,8 +7,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from meshinfer.caches.index import BlockEntry
-from meshinfer.caches.store import BlockStore, _file_name
+from meshinfer.prefix_cache.index import BlockEntry
+from meshinfer.prefix_cache.store import BlockStore, _file_name
 
 
 def damage_block(store: BlockStore, entry: BlockEntry, change: Callable[[bytes], bytes | None]) -> None:

@@ -18,15 +18,15 @@ import msgspec
 import trio
 
 from meshinfer.base.errors import MeshinferError, NodeLeaving, NotFound, PeerLost
-from meshinfer.serving.detached.journal import bytes_of, value_of
-from meshinfer.serving.detached.replay import RecordedSessions
-from meshinfer.serving.detached.replication import ReplicatedRequests
-from meshinfer.serving.detached.requests import JournalWriter
-from meshinfer.serving.detached.store import RequestCopy
-from meshinfer.serving.sessions.events import EventStream
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED, run_repeatably
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED, run_repeatably
+from meshinfer.jobs.journal import bytes_of, value_of
+from meshinfer.jobs.replay import RecordedSessions
+from meshinfer.jobs.replication import ReplicatedRequests
+from meshinfer.jobs.requests import JournalWriter
+from meshinfer.jobs.store import RequestCopy
+from meshinfer.sessions.events import EventStream
 from meshinfer.wire.detached import RequestHeader
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 
@@ -68,12 +68,12 @@ class TokenWorker:
         if self.has_ties and request.takeover:
             seed = zlib.crc32(f"{self.node.name} {request.takeover.epoch}".encode())
             request = replace(request, sampling=replace(request.sampling, seed=seed))
-        return self.node.serving.sessions.generate(request)
+        return self.node.services.sessions.generate(request)
 
 
 def requests_of(node: SimNode) -> ReplicatedRequests:
-    assert node.serving.detached is not None
-    return node.serving.detached
+    assert node.services.detached is not None
+    return node.services.detached
 
 
 def start(node: SimNode, request: GenerateRequest, *, has_ties: bool = False, key_id: str = "") -> RequestCopy:
@@ -170,7 +170,7 @@ class ChaosRun:
             return cluster.network.heal()
         self._away.add(node)
         if deed == "leave":
-            await node.serving.leave("it left")
+            await node.services.leave("it left")
             await node.mesh.leave()
         if self._connection[0] is node:
             self._connection[1].cancel()
@@ -223,7 +223,7 @@ class ChaosRun:
             copies = [copy for node in live if (copy := requests_of(node).store.get(self._id))]
             is_one = len({(each.version, bytes(each.journal.data)) for each in copies}) == 1
             is_restored = is_one and len(copies) >= min(2, len(live)) and sum(each.is_origin for each in copies) == 1
-            return (is_restored or not copies) and not any(node.serving.sessions.count for node in live)
+            return (is_restored or not copies) and not any(node.services.sessions.count for node in live)
 
         for _ in range(800):
             if is_at_rest():

@@ -22,7 +22,7 @@ So every answer ends after GIVE_UP_SECONDS. Its time is then counted and its tok
 the tokens of its finished answers divided by the time of all its answers.
 
 **Back-off.** Both methods use the product's repair, including its back-off: a seat that fails repeatedly and that no other
-node can take waits for 2, 4, 8, then 16 s (`serving.placement.failed_runners`). At 1e-2 a runner dies after about every second of steps, so
+node can take waits for 2, 4, 8, then 16 s (`failover.failed_runners`). At 1e-2 a runner dies after about every second of steps, so
 much of the time is back-off.
 """
 
@@ -37,12 +37,12 @@ from statistics import median
 import trio
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.extras.simulator.churn import STAGES
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED, run_repeatably
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.churn import STAGES
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED, run_repeatably
 from meshinfer.wire.requests import Generated, Waiting
 
 RATES = (0.0, 1e-4, 1e-3, 1e-2)
@@ -219,7 +219,7 @@ async def _attempt(
     request = cluster.request(PROMPT, tokens, SEED, deadline_seconds=GIVE_UP_SECONDS, workload=workload)
     got: list[int] = []
     try:
-        async with origin.serving.sessions.generate(request) as events:
+        async with origin.services.sessions.generate(request) as events:
             async for event in events:
                 if isinstance(event, Generated):
                     got.append(event.token_id)

@@ -15,6 +15,7 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.measured import node_rates
@@ -23,7 +24,6 @@ from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.failover.replicas import spare_layers
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, with_kv_format
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.cards import model_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import Device

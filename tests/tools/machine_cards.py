@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES, llama_host_bytes
 from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE, Device, MemoryPool
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE

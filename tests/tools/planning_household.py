@@ -9,9 +9,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.phantoms import WEIGHT_KIND
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.phantoms import WEIGHT_KIND
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.speed import KindSpeed, LinkSpeed
 from tests.tools.product.laptops import HouseholdLaptop, HttpReply, app_of
@@ -74,10 +74,10 @@ class PlanningHousehold(Cluster):
         for node in nodes:
             addresses = (*node.transport.addresses(), f"169.254.0.{self.nodes.index(node) + 1}:7000")
             self.network.readdress(node.transport, addresses)
-            node.serving.this_node.announce(addresses=addresses)
+            node.services.this_node.announce(addresses=addresses)
 
     def add_memory(self, node: SimNode, more_bytes: int) -> None:
-        this_node = node.serving.this_node
+        this_node = node.services.this_node
         this_node.announce(memory_usable_bytes=this_node.own_card().memory_usable_bytes + more_bytes)
 
     async def add_laptop(self, laptop: SimLaptop) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.election import elect
+from meshinfer.node.election import elect
 from meshinfer.topology.placement import Placement, Seat
 from tests.tools.chaos import BETWEEN, OF_RUNNERS, Fault, Part, Scenario, holder_now
 

@@ -17,14 +17,14 @@ from typing import Any
 import trio
 from tokenizers import Tokenizer
 
-from meshinfer.api.serving_backend import ServingBackend
+from meshinfer.agent.backend import ServingBackend
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.units import GIB
 from meshinfer.engine.interface import Array, Sample, SampleInput
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.engine import FakeSpeed, Step
 from meshinfer.models.catalogue import SMOLLM2_ID
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.wire.requests import GenerateRequest
 from tests.tools.real_templates import real_template
 from tests.tools.small_model import small_model_store
@@ -111,7 +111,7 @@ class ScriptedModel:
                 return super().generate(scripted(request))
 
         async with cluster.running(2):
-            yield Scripted(cluster.nodes[0].serving, self._text_directory)
+            yield Scripted(cluster.nodes[0].services, self._text_directory)
 
     def sample(
         self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, meanwhile: Any = None

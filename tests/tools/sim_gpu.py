@@ -7,12 +7,12 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.serving.machine.device_faults import MLX_GPU
-from meshinfer.serving.machine.device_trials import TriedDevice
-from meshinfer.serving.machine.layer_checks import CheckPorts
-from meshinfer.serving.machine.layer_jobs import DeviceCheck
-from meshinfer.serving.machine.model_verdicts import ModelVerdicts
-from meshinfer.testing.cluster import SimNode
+from meshinfer.extras.simulator.cluster import SimNode
+from meshinfer.machine.device_faults import MLX_GPU
+from meshinfer.machine.device_trials import TriedDevice
+from meshinfer.machine.layer_checks import CheckPorts
+from meshinfer.machine.layer_jobs import DeviceCheck
+from meshinfer.machine.model_verdicts import ModelVerdicts
 from meshinfer.wire.layer_check import LM_HEAD, CheckedPart, CheckOrder, StepError
 
 FAULT = "layer 1 (attention) differs from the CPU by 90% in a decode step"
@@ -31,9 +31,9 @@ class SimGpu:
     """The checks that have ended."""
 
     def plug_into(self, node: SimNode) -> None:
-        assert node.serving.layer_checks is not None
+        assert node.services.layer_checks is not None
         device = TriedDevice("mlx", "Metal", "a simulated GPU", "Metal")
-        node.serving.layer_checks.ports = CheckPorts(
+        node.services.layer_checks.ports = CheckPorts(
             self.verdicts(node.home), lambda _engine, device_id: device if device_id == MLX_GPU else None, self._check
         )
 

@@ -18,20 +18,20 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
-from meshinfer.caches.blocks import BlockName, KvBlock
-from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize
+from meshinfer.extras.simulator.clocks import shared_time
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.phantoms import WEIGHT_KIND, dense_model
 from meshinfer.models.transfer.blocks import Batch, BlockOutcome
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.measured import node_rates
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.clocks import shared_time
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.phantoms import WEIGHT_KIND, dense_model
+from meshinfer.prefix_cache.blocks import BlockName, KvBlock
+from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.card import Arithmetic, KindSpeed, NodeCard
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 from meshinfer.transport.piece_channel import pacing_seconds
@@ -155,7 +155,7 @@ class TimedMesh(Cluster):
         """Send a request with these further `fields`, by default to the first node, and check its tokens."""
         origin, response, began = origin or self.nodes[0], TimedResponse(), trio.current_time()
         request = replace(self.request(prompt, tokens, deadline_seconds=0, workload=self.workload), **fields)
-        async with origin.serving.sessions.generate(request) as events:
+        async with origin.services.sessions.generate(request) as events:
             async for event in events:
                 if isinstance(event, Generated):
                     response.tokens.append(event)
@@ -181,8 +181,8 @@ class TimedMesh(Cluster):
 
     async def start(self, name: str, home: Path) -> SimNode:
         node = await super().start(name, home)
-        assert node.serving.cache_sync is not None
-        exchange = node.serving.cache_sync.exchange
+        assert node.services.cache_sync is not None
+        exchange = node.services.cache_sync.exchange
         fetch, list_blocks = exchange.fetch, exchange.list_blocks
 
         async def timed_fetch(node_id: NodeId, batch: Batch, network_share: float) -> tuple[BlockOutcome, ...]:

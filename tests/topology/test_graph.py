@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
-from meshinfer.testing.cards import node_card
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Coordinate, Link

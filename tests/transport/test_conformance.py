@@ -19,7 +19,7 @@ from meshinfer.base.errors import (
     Refused,
 )
 from meshinfer.base.ids import NodeId
-from meshinfer.testing.network import SimNetwork
+from meshinfer.extras.simulator.network import SimNetwork
 from meshinfer.transport.base import (
     MAX_GOSSIP_BYTES,
     GossipReceived,

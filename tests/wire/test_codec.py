@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Refusal
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.link import Link
 from meshinfer.wire import messages, records, runner_control

@@ -29,9 +29,9 @@ from meshinfer.api.parameters.node_names import node_named
 from meshinfer.api.parameters.request_fields import ModelName, Strict, without_nulls
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.privacy import CachedModel, CacheReport, CacheState, report_json
+from meshinfer.node.cache_control import CacheReports
 from meshinfer.planning.failover.replicas import replica_node
-from meshinfer.serving.caches.control import CacheReports
+from meshinfer.prefix_cache.privacy import CachedModel, CacheReport, CacheState, report_json
 from meshinfer.topology.cache_rules import ALL_MODELS
 
 _MAX_BODY_BYTES = 4096

@@ -9,9 +9,9 @@ from meshinfer.api.admin.placements import placement_to_json
 from meshinfer.api.admin.previews import (
     NO_NODES,
 )
+from meshinfer.node.instances import Instance
 from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.reports.engine_texts import runs_on
-from meshinfer.serving.instances import Instance
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.speculation import NO_ROLLBACK, NOT_LOADED, SWITCHED_OFF
 

@@ -66,6 +66,8 @@ from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, Refu
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import alias_of
+from meshinfer.node.instances import Instance, is_extra_among, unknown_instance
+from meshinfer.placement.fallback_steps import preview_first
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.changes import FurtherLaptop, with_changes
 from meshinfer.planning.files.downloads import load_seconds
@@ -76,9 +78,7 @@ from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.reports.tensor_verdict import tensor_verdict
 from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.instances import Instance, is_extra_among, unknown_instance
-from meshinfer.serving.placement.fallback_steps import preview_first
-from meshinfer.serving.sessions.loading import Load
+from meshinfer.sessions.loading import Load
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place

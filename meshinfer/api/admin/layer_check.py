@@ -14,7 +14,7 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.instances import unknown_instance
+from meshinfer.node.instances import unknown_instance
 
 if TYPE_CHECKING:
     from meshinfer.wire.layer_check import CheckedPart, DeviceReport

@@ -48,7 +48,7 @@ from meshinfer.models.catalogue import CHOICES, alias_of, forms_named, is_alias,
 from meshinfer.models.forms import ChosenForm, chosen_for_stored, chosen_form, chosen_on_hub, files_at_hand, listed_form
 from meshinfer.models.sources.other_stores import find_model, not_stored
 from meshinfer.models.store import ModelStore
-from meshinfer.serving.model_files.pulls import Pull
+from meshinfer.node.model_files.pulls import Pull
 from meshinfer.topology.graph import Topology
 
 _MAX_BODY_BYTES = 4096

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.node_names import called
 from meshinfer.base.units import format_list
-from meshinfer.serving.absences import LOST_SECONDS, STAY_SECONDS
-from meshinfer.serving.instances import Instance, instances
+from meshinfer.failover.absences import LOST_SECONDS, STAY_SECONDS
+from meshinfer.node.instances import Instance, instances
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.interruptions import Interruption

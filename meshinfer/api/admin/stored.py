@@ -1,4 +1,4 @@
-"""Counts and deletes all that a caller has stored: files, batches and responses (`serving.detached.ownership`)."""
+"""Counts and deletes all that a caller has stored: files, batches and responses (`jobs.ownership`)."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from starlette.responses import JSONResponse, Response
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.objects import BATCH, FILE
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.units import format_list
-from meshinfer.serving.detached.ownership import DataRights
-from meshinfer.serving.detached.requests import DetachedRequests
+from meshinfer.extras.batches.api.objects import BATCH, FILE
+from meshinfer.jobs.ownership import DataRights
+from meshinfer.jobs.requests import DetachedRequests
 from meshinfer.wire.detached import RequestHeader
 
 

@@ -9,13 +9,13 @@ import trio
 
 from meshinfer.api.admin.schemas import NeedingBatch
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.objects import batch_as_seen, models_needed_by
 from meshinfer.base.display import batch_name
 from meshinfer.base.errors import PeerLost, Refused, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import format_list
-from meshinfer.serving.detached.ownership import DataRights
-from meshinfer.serving.instances import Instance
+from meshinfer.extras.batches.api.objects import batch_as_seen, models_needed_by
+from meshinfer.jobs.ownership import DataRights
+from meshinfer.node.instances import Instance
 from meshinfer.wire.detached import RequestSummary
 from meshinfer.wire.records import BATCH_PRIORITY, priority_class
 

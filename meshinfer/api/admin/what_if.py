@@ -18,12 +18,12 @@ from meshinfer.api.http.validation import as_parameter
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, nodes_named
 from meshinfer.base.units import MIB, parse_bytes
+from meshinfer.placement.fallback_steps import preview_first
 from meshinfer.planning.changes import Cable, Change, ClosedPrograms, FurtherLaptop, MoreMemory, with_changes
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.reports import advice
 from meshinfer.planning.reports.advice import Changes
-from meshinfer.serving.placement.fallback_steps import preview_first
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import Place
 

@@ -14,11 +14,11 @@ from meshinfer.api.parameters.model_defaults import configured_text
 from meshinfer.api.parameters.thinking_budget import ThinkingBudget
 from meshinfer.api.preparation import PreparedSessions
 from meshinfer.base.errors import MeshinferError
-from meshinfer.serving.detached.journal import Value, bytes_of, value_of
-from meshinfer.serving.detached.replay import RecordedSessions
-from meshinfer.serving.detached.requests import JournalWriter
-from meshinfer.serving.sessions.attempts import Retries
-from meshinfer.serving.sessions.events import EventStream
+from meshinfer.jobs.journal import Value, bytes_of, value_of
+from meshinfer.jobs.replay import RecordedSessions
+from meshinfer.jobs.requests import JournalWriter
+from meshinfer.sessions.attempts import Retries
+from meshinfer.sessions.events import EventStream
 from meshinfer.text.interface import TextSide
 from meshinfer.wire.requests import GenerateRequest, Waiting
 

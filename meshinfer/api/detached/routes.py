@@ -32,8 +32,8 @@ from meshinfer.api.spec.generation_schemas import OpenAiResponse
 from meshinfer.base.errors import BadInput, MeshinferError, NotFound, PeerLost
 from meshinfer.base.ids import SessionId
 from meshinfer.base.units import MIB
-from meshinfer.serving.detached.journal import bytes_of
-from meshinfer.serving.detached.store import RequestCopy
+from meshinfer.jobs.journal import bytes_of
+from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import RequestHeader
 
 _UNREAD_RESPONSE_SECONDS = 24 * 3600.0

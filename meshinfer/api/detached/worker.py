@@ -34,8 +34,8 @@ from meshinfer.api.parameters.priority import priority_of
 from meshinfer.api.preparation import RequestContext
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.base.ids import ModelId
-from meshinfer.serving.detached.journal import RequestOutcome, Value, bytes_of, value_of
-from meshinfer.serving.detached.requests import JournalWriter
+from meshinfer.jobs.journal import RequestOutcome, Value, bytes_of, value_of
+from meshinfer.jobs.requests import JournalWriter
 from meshinfer.wire.model_records import ModelSettings
 from meshinfer.wire.requests import GenerationFailed, Waiting
 
@@ -56,7 +56,7 @@ class RequestOrder:
 
 
 class DetachedWorker:
-    """Implements `serving.detached.requests.JournalWorker`. `make` creates a generation with this node's services."""
+    """Implements `jobs.requests.JournalWorker`. `make` creates a generation with this node's services."""
 
     def __init__(
         self,

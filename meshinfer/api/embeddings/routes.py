@@ -17,7 +17,6 @@ from starlette.routing import Route
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress, client_key, client_name
 from meshinfer.api.backend import Backend
-from meshinfer.api.batches.obstacles import BatchObstacles
 from meshinfer.api.embeddings.adapters import Adapter, adapt_embed, adapt_embeddings, adapt_legacy_embed, adapt_rerank
 from meshinfer.api.embeddings.job import Embedded, EmbeddingInput, EmbeddingJob, JobResources
 from meshinfer.api.embeddings.vectors import check_finite
@@ -27,13 +26,14 @@ from meshinfer.api.http.budget import account_of
 from meshinfer.api.http.response import cancel_when_client_leaves
 from meshinfer.api.naming.model_lookup import model_to_run
 from meshinfer.api.naming.models import facts_in_time
+from meshinfer.api.obstacles import BatchObstacles
 from meshinfer.api.parameters.priority import priority_of
 from meshinfer.api.security.client_keys import client_key_id, needs_owner, require_share
 from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, QueueFull
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
-from meshinfer.serving.sessions.service import EMBEDDINGS_PER_REQUEST
+from meshinfer.sessions.service import EMBEDDINGS_PER_REQUEST
 from meshinfer.text.library import TextLibrary
 
 ADAPTERS: Mapping[str, Adapter] = {

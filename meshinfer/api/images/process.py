@@ -12,9 +12,8 @@ from typing import Annotated
 from meshinfer.base.bounds import sized
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import GIB, format_bytes
-from meshinfer.documents.formats import file_in
-from meshinfer.wire.images import MAX_IMAGE_BYTES, MAX_IMAGE_PIXELS, Image, Side
-from meshinfer.wire.parser_process import (
+from meshinfer.parsers.formats import file_in
+from meshinfer.parsers.process import (
     Confinement,
     Parser,
     ParserEnded,
@@ -23,6 +22,7 @@ from meshinfer.wire.parser_process import (
     ParserTooSlow,
     serve_parser,
 )
+from meshinfer.wire.images import MAX_IMAGE_BYTES, MAX_IMAGE_PIXELS, Image, Side
 
 DECODE_SECONDS = 60.0
 """Time limit for decoding one image. A HEIC photo of 50 megapixels takes a few seconds."""

@@ -8,7 +8,7 @@ from PIL import Image as Pillow
 
 from meshinfer.api.images.decoding import OUTDATED_DECODER, decode, has_heic_decoder
 from meshinfer.base.errors import BadInput
-from meshinfer.documents.formats import file_in
+from meshinfer.parsers.formats import file_in
 
 # The AVIF and HEIC samples are embedded, because their encoders are slow or missing.
 _AVIF = (

@@ -39,9 +39,9 @@ from meshinfer.models.catalogue import companions_among, not_in_mesh
 from meshinfer.models.modelfile import RECIPE_FILE, format_modelfile, format_parameters
 from meshinfer.models.sources.ollama_store import read_ollama_manifest
 from meshinfer.models.sources.other_stores import FoundModel
+from meshinfer.node.instances import Instance
+from meshinfer.node.model_files.pulls import Pull
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.model_files.pulls import Pull
 from meshinfer.text.files import read_object, stored_recipe, template_sources
 from meshinfer.text.interface import Recipe
 from meshinfer.text.templates.infill import can_infill

@@ -36,7 +36,7 @@ from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.models.modelfile import UNUSED_PARAMETERS, WEIGHTS_ONLY, Modelfile, parse_modelfile, sized_renderer
 from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.versions import lineage_in
-from meshinfer.serving.model_files.pulls import Pull
+from meshinfer.node.model_files.pulls import Pull
 from meshinfer.wire.model_records import OWN, PRIVATE, UNLISTED, ModelRecord, ModelSettings
 
 _MAX_BODY_BYTES = 2 * 1024 * 1024

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 
 from meshinfer.api.dialect import GenerationInput
 from meshinfer.base.ids import SessionId, digest_hex
-from meshinfer.serving.sessions.events import EventStream
+from meshinfer.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.interface import TextSide
 from meshinfer.text.parsing import inkling

@@ -3,7 +3,7 @@
 Many templates write a finished turn differently from how the model generated it. The gpt-oss and Gemma 4 templates, for
 example, drop the reasoning of a whole series of tool calls. The finished conversation is therefore rendered twice, with
 two different dummy next messages. Any real next turn begins with the common prefix of the two prompts, which
-`serving.sessions.idle_prefill` then prefills.
+`sessions.idle_prefill` then prefills.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from meshinfer.api.dialect import AnswerEnd, GenerationInput
 from meshinfer.api.parameters.request_fields import parsed_arguments, template_call
 from meshinfer.api.prompting.prompts import Prompt
 from meshinfer.base.ids import NodeId
-from meshinfer.caches.blocks import shared_length
-from meshinfer.serving.sessions.idle_prefill import IdlePrefill
+from meshinfer.prefix_cache.blocks import shared_length
+from meshinfer.sessions.idle_prefill import IdlePrefill
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.parser import ToolCall

@@ -13,7 +13,6 @@ from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` b
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import GenerationInput
-from meshinfer.api.documents.reader import DocumentReader, DocumentRequest, documents_in
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.budget import TOKEN_BYTES, account_of
@@ -32,6 +31,7 @@ from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
+from meshinfer.extras.documents.api.reader import DocumentReader, DocumentRequest, documents_in
 from meshinfer.models.catalogue import companions_among
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary

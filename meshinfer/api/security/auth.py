@@ -64,12 +64,12 @@ from meshinfer.api.security.cors import (
     own_origins,
     parse_host,
 )
-from meshinfer.api.security.failover import FailoverTokens
+from meshinfer.api.security.page_tokens import FailoverTokens
 from meshinfer.api.security.sign_in import CookieSigners, owners_key_at_mesh_name
 from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
-from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.system.network.sockets import unmapped
 from meshinfer.transport.mesh_key import MeshKey

@@ -48,7 +48,7 @@ from meshinfer.api.security.cors import forwarded, host_name, own_origins
 from meshinfer.base.errors import Forbidden
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
-from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.transport.home_secret import provide_secret
 from meshinfer.transport.mesh_key import MeshKey
 from meshinfer.wire.model_records import CLIENT_KEY

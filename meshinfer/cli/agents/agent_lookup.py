@@ -106,7 +106,7 @@ def home_names(home: Path | None, api_key: str, stored: Iterable[str]) -> ModelN
     """Return a name resolver for the `stored` model ids, and for the mesh's models if the home's agent is running."""
     from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.models.lineage import shared_id
-    from meshinfer.serving.records.files import read_records
+    from meshinfer.node.records.files import read_records
     from meshinfer.wire.model_records import NAMESAKE, ModelRecord
 
     if url := api_of(place := home_or_default(home)):

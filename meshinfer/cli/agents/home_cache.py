@@ -14,7 +14,7 @@ from meshinfer.system.host import host_name
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.cache import CacheAnswer, NodeCache
-    from meshinfer.caches.privacy import CachePrivacy
+    from meshinfer.prefix_cache.privacy import CachePrivacy
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -40,7 +40,7 @@ def is_between_meshes(home: Path | None) -> bool:
 
     If so, it still has the old mesh's cache rules.
     """
-    from meshinfer.serving.records.files import last_mesh_id
+    from meshinfer.node.records.files import last_mesh_id
     from meshinfer.transport.mesh_key import load_or_make
 
     settings = settings_of(home)
@@ -55,8 +55,8 @@ def cache_in_home(
     home: Path | None, change: Callable[[CachePrivacy], None] = lambda _: None, *, has_cleared: bool = False
 ) -> CacheAnswer:
     """Apply `change` to the home's cache, and return the report that its agent would give for this node alone."""
-    from meshinfer.caches.privacy import CachePrivacy, report_json
-    from meshinfer.caches.store import BlockStore, cache_directory
+    from meshinfer.prefix_cache.privacy import CachePrivacy, report_json
+    from meshinfer.prefix_cache.store import BlockStore, cache_directory
 
     settings = settings_of(home)
     with closing(BlockStore(cache_directory(settings.home))) as blocks:

@@ -28,7 +28,7 @@ def models_to_pin(home: Path | None, names: Sequence[str]) -> list[ModelId]:
     from meshinfer.api.naming.model_names import ModelNames
     from meshinfer.cli.agents.model_choice import meant_among
     from meshinfer.models.catalogue import ALL_KNOWN
-    from meshinfer.serving.records.files import read_records
+    from meshinfer.node.records.files import read_records
 
     held = _held(home)
     here = ModelNames(held, read_records(home_or_default(home)))

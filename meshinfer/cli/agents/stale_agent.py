@@ -34,7 +34,7 @@ _TRIAL_SECONDS = 120.0
 _TRIAL = """import sys
 from meshinfer.base.build import build_version
 if build_version() != sys.argv[1]: sys.exit(1)
-import meshinfer.agent"""
+import meshinfer.agent.main"""
 _BUSY = (
     "It may be serving a request or a pull. The next command restarts it once it is idle, `meshinfer restart` at once."
 )

@@ -19,10 +19,10 @@ from meshinfer.base.units import format_bytes
 from meshinfer.cli.agents.invitations import print_invitation
 from meshinfer.cli.output.terminal import err, home_option, out, with_home, without_details
 from meshinfer.config import Settings
-from meshinfer.serving.logs.wording import LIFETIME, NOTICES, is_for_people
+from meshinfer.node.logs.wording import LIFETIME, NOTICES, is_for_people
 
 if TYPE_CHECKING:
-    from meshinfer.agent import Started
+    from meshinfer.agent.main import Started
     from meshinfer.topology.graph import Topology
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast

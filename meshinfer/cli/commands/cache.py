@@ -30,7 +30,7 @@ from meshinfer.transport.home_lock import agent_runs
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.cache import CacheAnswer, NodeCache
-    from meshinfer.caches.privacy import CachePrivacy
+    from meshinfer.prefix_cache.privacy import CachePrivacy
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 

@@ -78,7 +78,7 @@ def _say_what_stays(place: Path, home: Path | None) -> None:
     from meshinfer.base.units import format_bytes
     from meshinfer.cli.agents.agent_lookup import store_of
     from meshinfer.models.hidden_copies import HIDDEN_DIRECTORY, copies_for_mesh
-    from meshinfer.serving.records.files import last_mesh_id, read_records, was_received
+    from meshinfer.node.records.files import last_mesh_id, read_records, was_received
     from meshinfer.system.files import sizes_below
     from meshinfer.wire.model_records import OWN
 
@@ -103,8 +103,8 @@ def _say_what_stays(place: Path, home: Path | None) -> None:
 
 def _keep_way_back(place: Path, home: Path | None, code: str) -> None:
     """Keep the last mesh's code if the home has files or batches. Without it, a lone laptop could never read them."""
-    from meshinfer.serving import other_meshes
-    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
+    from meshinfer.agent import other_meshes
+    from meshinfer.jobs.database import DIRECTORY, CopyDatabase
     from meshinfer.transport.mesh_key import key_of
     from meshinfer.transport.secret_files import write_secret
 

@@ -57,8 +57,8 @@ def leave(
 
 def _confirm_wipe(place: Path, api_key: str) -> None:
     """Ask before a wipe, unless it would delete only the cache."""
-    from meshinfer.cli.batch.jobs import stored_jobs
-    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
+    from meshinfer.extras.batches.cli.jobs import stored_jobs
+    from meshinfer.jobs.database import DIRECTORY, CopyDatabase
 
     losses, only_here = list[str](), None
     if url := api_of(place):
@@ -77,9 +77,9 @@ def _confirm_wipe(place: Path, api_key: str) -> None:
 
 def _wipe(place: Path) -> None:
     from meshinfer.cli.agents.home_cache import clear_in_home
-    from meshinfer.cli.batch.jobs import forget_jobs
-    from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
-    from meshinfer.serving.logs.log_file import delete_log
+    from meshinfer.extras.batches.cli.jobs import forget_jobs
+    from meshinfer.jobs.database import DIRECTORY, CopyDatabase
+    from meshinfer.node.logs.log_file import delete_log
     from meshinfer.topology.cache_rules import ALL_MODELS
 
     if not place.is_dir():

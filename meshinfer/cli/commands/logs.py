@@ -49,7 +49,7 @@ def logs(
 ) -> None:
     """Show what happened on this laptop, also after its agent has ended, or on another one."""
     from meshinfer.cli.agents.log_pages import following, pages, through_agent
-    from meshinfer.serving.logs.log_file import read_log
+    from meshinfer.node.logs.log_file import read_log
     from meshinfer.wire.logs import LogQuery
 
     query = LogQuery(since=_time_of(since) if since else 0.0, tail=tail, details=verbose)

@@ -456,7 +456,7 @@ def remove_model(model: str, home: Path | None = None, api_key: str = "", *, unl
     from meshinfer.mesh.address_book import FILE_NAME, AddressBook
     from meshinfer.models.catalogue import parse_model_name
     from meshinfer.models.disk import disk_errors
-    from meshinfer.serving.records.files import attributed, stamped, was_received, write_records
+    from meshinfer.node.records.files import attributed, stamped, was_received, write_records
 
     place = home_or_default(home)
     names, whole = _model_to_delete(model, home, api_key)
@@ -511,7 +511,7 @@ def _delete_without_agent(home: Path, model_id: ModelId) -> tuple[str, ...]:
     """
     from meshinfer.models import deletion
     from meshinfer.models.disk import disk_errors
-    from meshinfer.serving.records.files import read_records, write_records
+    from meshinfer.node.records.files import read_records, write_records
     from meshinfer.wire.model_copies import CopiesReport
     from meshinfer.wire.model_records import DELETION, ModelRecord
 

@@ -35,7 +35,7 @@ from meshinfer.transport.home_lock import agent_runs
 if TYPE_CHECKING:
     import trio
 
-    from meshinfer.agent import Started
+    from meshinfer.agent.main import Started
     from meshinfer.base.ids import NodeId
     from meshinfer.topology.graph import Topology
 
@@ -119,7 +119,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
     with _without_collections():
         import trio
 
-        from meshinfer.agent import run_agent
+        from meshinfer.agent.main import run_agent
         from meshinfer.api.admin.notices import News
 
     news, first_model = News(), FirstModel()

@@ -1,1 +1,1 @@
-"""The terminal chat: starts the agent, reads messages and streams responses. Start with `repl.py`."""
+"""What commands and the Python API need to generate: a running agent, a loaded model, and a streamed response."""

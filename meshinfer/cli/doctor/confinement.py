@@ -8,12 +8,12 @@ from meshinfer.api.images.process import ImageProcess
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import format_list
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.documents.pixel_process import pixel_confinement
-from meshinfer.documents.process import DocumentProcess
+from meshinfer.extras.documents.process import DocumentProcess
+from meshinfer.parsers.pixel_process import pixel_confinement
+from meshinfer.parsers.process import Confinement
 from meshinfer.system.confinement.attempts import run_attempts, unexpected
 from meshinfer.system.confinement.gaps import ALL_GAPS
 from meshinfer.system.confinement.process import UNCONFINED, missing_mechanism
-from meshinfer.wire.parser_process import Confinement
 
 _ABOUT = "confinement"
 _TRUST = "give keys only to people whom you trust"

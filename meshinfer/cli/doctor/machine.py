@@ -145,8 +145,8 @@ def engine(home: Path) -> Finding:
 
 def devices(home: Path) -> list[Finding]:
     """Findings for the engine's compute device and for each other GPU, with the reason for any unused GPU."""
-    from meshinfer.serving.machine.facts import EngineFacts, engine_facts  # noqa: PLC0415 - takes a second
-    from meshinfer.serving.machine.gpu_nodes import take_device  # noqa: PLC0415
+    from meshinfer.machine.facts import EngineFacts, engine_facts  # noqa: PLC0415 - takes a second
+    from meshinfer.machine.gpu_nodes import take_device  # noqa: PLC0415
 
     async def ask_engine(own: Settings) -> EngineFacts:
         return await engine_facts(own.home)
@@ -172,8 +172,8 @@ def devices(home: Path) -> list[Finding]:
 def llama_devices(home: Path) -> list[Finding]:
     """Findings for the devices on which llama.cpp would compute. Empty if this node does not offer that engine."""
     from meshinfer.cli.engine.install import lacks_mtmd  # noqa: PLC0415
-    from meshinfer.serving.machine.device_choice import choose_devices, with_reserved_memory  # noqa: PLC0415
-    from meshinfer.serving.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
+    from meshinfer.machine.device_choice import choose_devices, with_reserved_memory  # noqa: PLC0415
+    from meshinfer.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
 
     here = settings(home)[0]
     if LLAMA_ENGINE not in here.offered_engines(installed_extras()):
@@ -210,8 +210,8 @@ def _llama_kernels(here: Settings) -> list[Finding]:
 
 def _llama_failure(home: Path, device: Device) -> MeshinferError | None:
     """Why an agent would not use the device, or None. A GPU without a stored trial result is tested first."""
-    from meshinfer.serving.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice, run_trial  # noqa: PLC0415
-    from meshinfer.serving.machine.devices import installed_build  # noqa: PLC0415
+    from meshinfer.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice, run_trial  # noqa: PLC0415
+    from meshinfer.machine.devices import installed_build  # noqa: PLC0415
 
     tried = TriedDevice.of_llama(device, installed_build())
     verdict = DeviceTrials(home).verdict(tried)

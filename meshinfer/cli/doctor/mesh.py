@@ -16,8 +16,8 @@ from meshinfer.cli.output.mesh_texts import (
     round_trip,
     without_cpu_name,
 )
+from meshinfer.node.reachability import allow_runners
 from meshinfer.planning.reports.preview_texts import layers_lost
-from meshinfer.serving.reachability import allow_runners
 from meshinfer.wire.warning_topics import LASTING_TOPICS, NETWORK_TOPICS, WarningTopic
 
 if TYPE_CHECKING:

@@ -93,8 +93,8 @@ def install(
 @app.command()
 def retry(home: HomeOption = None) -> None:
     """Try the GPUs again that have crashed, hung or computed wrong results."""
-    from meshinfer.serving.machine.device_trials import DeviceTrials
-    from meshinfer.serving.machine.model_verdicts import ModelVerdicts
+    from meshinfer.machine.device_trials import DeviceTrials
+    from meshinfer.machine.model_verdicts import ModelVerdicts
 
     trials = DeviceTrials(home_or_default(home))
     failed = [each.device for each in trials.all() if each.failure]
@@ -119,7 +119,7 @@ def trust(
 ) -> None:
     """Let a model use this machine's GPU although it failed the check. `meshinfer engine retry` undoes that."""
     from meshinfer.cli.agents.model_choice import model_among
-    from meshinfer.serving.machine.model_verdicts import ModelVerdicts
+    from meshinfer.machine.model_verdicts import ModelVerdicts
 
     verdicts = ModelVerdicts(home_or_default(home))
     faults = [each for each in verdicts.all() if each.fault]

@@ -20,9 +20,9 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine import wheels
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
+from meshinfer.machine.device_trials import DeviceTrials
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
-from meshinfer.serving.machine.device_trials import DeviceTrials
 from meshinfer.system.hardware.power import blocking_sleep_assertion
 from meshinfer.system.host import AMD, INTEL, display_vendors
 from meshinfer.system.installer import free_libraries, install_packages

@@ -27,14 +27,14 @@ from meshinfer.base.display import without_login
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, PeerLost
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import GIB
+from meshinfer.machine.device_choice import DeviceRules, choose_devices
+from meshinfer.machine.device_trials import HANGS, TRIAL_SECONDS
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.engine_crashes import START_TRIES, has_crashed_at_start, job_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.progress import Progress, ProgressObserver
 from meshinfer.models.sources.http_download import download_one, one_line, open_client, other_host
-from meshinfer.serving.machine.device_choice import DeviceRules, choose_devices
-from meshinfer.serving.machine.device_trials import HANGS, TRIAL_SECONDS
 from meshinfer.system.files import cache_directory, move, remove, temporary_directory, write_atomically
 from meshinfer.system.hardware.cpu import cpu_flags, usable_cores
 from meshinfer.system.installer import installer_environment, pip_command

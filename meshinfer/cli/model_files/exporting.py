@@ -20,7 +20,7 @@ from meshinfer.models.disk import directory_name, disk_errors
 from meshinfer.models.exports import ExportedModel, export_model
 from meshinfer.models.manifest import Manifest
 from meshinfer.models.progress import ProgressObserver
-from meshinfer.serving.records.files import read_records, stamped, write_records
+from meshinfer.node.records.files import read_records, stamped, write_records
 from meshinfer.system.files import error_number, sizes_below
 from meshinfer.system.hardware.power import blocking_sleep_assertion
 from meshinfer.transport.home_lock import api_of

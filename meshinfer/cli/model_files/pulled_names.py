@@ -13,7 +13,7 @@ from meshinfer.cli.agents.model_choice import id_or_name, whole_model
 from meshinfer.models.catalogue import alias_of
 from meshinfer.models.sources.hub_address import is_path
 from meshinfer.models.sources.quantisations import split_tag
-from meshinfer.serving.records.files import stamped, write_records
+from meshinfer.node.records.files import stamped, write_records
 from meshinfer.transport.home_lock import api_of
 
 

@@ -170,7 +170,7 @@ def _downloaded_once(
     from meshinfer.models.progress import Stopped, TransferMeter
     from meshinfer.models.sources.hub_address import is_path
     from meshinfer.models.sources.other_stores import find_model
-    from meshinfer.serving.model_files.single_download import POLL_SECONDS, leading_node
+    from meshinfer.node.model_files.single_download import POLL_SECONDS, leading_node
 
     try:
         model_id, own_id = parse_model_name(what), get(api, api_key, "/node_id")

@@ -27,7 +27,7 @@ from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.doctor.self_test.parts import run_self_test
 from meshinfer.cli.options import home_or_default
 from meshinfer.cli.output.access_texts import access_of
-from meshinfer.serving.logs.log_file import read_log
+from meshinfer.node.logs.log_file import read_log
 from meshinfer.system.redaction import private_texts, secret_texts
 from meshinfer.wire.logs import LogEntry, LogQuery
 

@@ -10,11 +10,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.caches.block_codec import BlockCodec
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
+from meshinfer.prefix_cache.blocks import KvBlock
 from meshinfer.wire.frames import Tensor
 
 

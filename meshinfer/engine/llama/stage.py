@@ -28,7 +28,6 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
@@ -46,6 +45,7 @@ from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.capacity.llama_memory import llama_host_bytes
+from meshinfer.prefix_cache.blocks import KvBlock
 from meshinfer.system.hardware.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat

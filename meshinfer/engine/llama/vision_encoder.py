@@ -21,7 +21,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import BadInput, CorruptModel, MeshinferError
-from meshinfer.documents.pixel_process import pixels_in_slices
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.layer_range import LayerRange, wait_for_tensors
 from meshinfer.engine.llama.library import check_results, failure, lc, load_mtmd, logged_lines
@@ -31,6 +30,7 @@ from meshinfer.engine.llama.machine.devices import gpu_handle, model_parameters,
 from meshinfer.models.formats.filenames import PROJECTOR
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.projector import Projector
+from meshinfer.parsers.pixel_process import pixels_in_slices
 from meshinfer.system.hardware.cpu import thread_count
 from meshinfer.topology.placement import NO_OFFLOAD, Offload
 from meshinfer.wire.images import Image, ImageLayout, ImageRun

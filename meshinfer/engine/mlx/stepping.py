@@ -25,7 +25,6 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.interface import CacheSize, MemoryReading
 from meshinfer.engine.mlx.caches.cache_entry import Entry, cut_entry
 from meshinfer.engine.mlx.caches.cache_parts import is_truncatable
@@ -63,6 +62,7 @@ from meshinfer.pipeline.connections.all_reduce import RankExchange
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.stage import PipelineStage
+from meshinfer.prefix_cache.blocks import KvBlock
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat, largest_format
 from meshinfer.topology.placement import ChannelKind

@@ -24,8 +24,8 @@ from typing import Literal
 import xxhash
 
 from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError
-from meshinfer.caches.blocks import CacheKind, KvBlock
-from meshinfer.caches.store import BlockStore
+from meshinfer.prefix_cache.blocks import CacheKind, KvBlock
+from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.transport.piece_channel import PieceChannel, PieceServer
 from meshinfer.wire.blocks import MAX_BLOCK_BYTES, BlockPart, BlocksRequest
 from meshinfer.wire.codec import encode

@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from meshinfer.caches.blocks import BlockName, BlockSecret
 from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.prefix_cache.blocks import BlockName, BlockSecret
 
 QUEUE_BYTES = 64 * 2**20
 """Byte limit of the write queue, applied separately to blocks with and without a state snapshot.

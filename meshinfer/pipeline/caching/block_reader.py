@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
-from meshinfer.caches.blocks import BlockName, BlockNames, KvBlock
+from meshinfer.prefix_cache.blocks import BlockName, BlockNames, KvBlock
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import EngineStage, SequenceCache

@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import OutOfMemory
 from meshinfer.base.ids import digest_hex
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockName, BlockNames, block_start, shared_length
 from meshinfer.pipeline.caching.rolling_snapshots import saved_position
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, block_start, shared_length
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import SequenceCache

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from meshinfer.caches.blocks import BlockSecret, CacheKind, KvBlock
-from meshinfer.caches.encryption import BlockCipher
+from meshinfer.prefix_cache.blocks import BlockSecret, CacheKind, KvBlock
+from meshinfer.prefix_cache.encryption import BlockCipher
 
 if TYPE_CHECKING:
-    from meshinfer.caches.store import BlockStore
+    from meshinfer.prefix_cache.store import BlockStore
     from meshinfer.wire.runner_control import LoadSeat
 
 

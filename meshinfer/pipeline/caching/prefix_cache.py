@@ -46,11 +46,11 @@ from typing import Generic, TypeVar
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.caches.blocks import shared_length
 from meshinfer.engine.interface import SequenceCache, Snapshot
 from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.replay_log import ReplayLog
 from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS
+from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import SessionStart
 

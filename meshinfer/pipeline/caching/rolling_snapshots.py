@@ -19,9 +19,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from meshinfer.caches.blocks import BLOCK_TOKENS, block_start
 from meshinfer.engine.interface import CacheSize
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, block_start
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.steps import StepControl
 

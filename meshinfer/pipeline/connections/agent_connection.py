@@ -23,7 +23,7 @@ from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, AgentMessage, RunnerMessage, SlowHeartbeats
 
 HEARTBEAT_SECONDS = 0.25
-"""Heartbeat interval. Raising it delays the detection of silent and hung runners (`serving.seats.runner_progress`)."""
+"""Heartbeat interval. Raising it delays the detection of silent and hung runners (`seats.runner_progress`)."""
 SLOW_HEARTBEAT_SECONDS = 10.0
 """Heartbeat interval while the agent is dormant.
 

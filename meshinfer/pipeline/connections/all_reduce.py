@@ -39,7 +39,7 @@ PATIENCE_FACTOR = 10.0
 """The all-reduce timeout is PATIENCE_SECONDS plus this multiple of this rank's own compute time.
 
 The timeout is a last resort: a dead process closes its channels, and agents notice a frozen process or a lost node
-within 3 s (`serving.seats.runner_progress`). Raising it delays the repair if nothing else detects the fault; lowering
+within 3 s (`seats.runner_progress`). Raising it delays the repair if nothing else detects the fault; lowering
 it breaks groups in which one node is swapping memory.
 """
 

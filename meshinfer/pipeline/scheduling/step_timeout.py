@@ -43,7 +43,7 @@ UNKNOWN_SECONDS = 30.0
 
 `UNKNOWN_FACTOR` times an estimate from the first stage's speed is added to it. It is long because other stages or the
 links may be much slower: 512 tokens at 20 tokens/s take 26 s. A real hang is detected earlier by that stage's own agent
-(`serving.seats.runner_progress`).
+(`seats.runner_progress`).
 """
 UNKNOWN_FACTOR = 2.0
 FIRST_STEPS = 3

@@ -24,12 +24,12 @@ from typing import TypeVar
 from weakref import WeakSet
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.caches.blocks import shared_length
 from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
+from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
 

@@ -7,7 +7,7 @@ Pure.
     after     │ ann 0–39, from disk  │       │ ann, disk│ ben 13–26 │ ann, disk │
 
 The repair keeps the KV format and, where possible, each layer's engine, so that conversations can be restored from
-stored KV blocks. It records the original placement in `stands_in_for`, so that `serving.placement.disk_failover` can
+stored KV blocks. It records the original placement in `stands_in_for`, so that `failover.to_disk` can
 switch back later.
 """
 

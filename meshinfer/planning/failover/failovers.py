@@ -4,7 +4,7 @@
 
 The repair is the one that `planning.failover.repair` would choose now. The new seats prepare in parallel, so each term
 is the slowest seat's time. The pause excludes the wait for the lost node to return. That wait depends on the node's
-earlier absences, and `serving.placement.losses` adds it.
+earlier absences, and `failover.losses` adds it.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card:
 
 
 def _format(placement: Placement, seat: Seat) -> tuple[object, ...]:
-    """The seat's properties that determine its `caches.blocks.CacheKind`.
+    """The seat's properties that determine its `prefix_cache.blocks.CacheKind`.
 
     The device does not affect the kind.
     """

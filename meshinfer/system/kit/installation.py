@@ -3,7 +3,7 @@
     ENVIRONMENT.new    is built and tried first, so a failure leaves the installed release as it is
     ENVIRONMENT        is then replaced by two renames. Its path never changes, because services record it
 
-The new environment runs `cli.share.kit.setup` twice: before the renames to set up the engines, and afterwards to set
+The new environment runs `extras.kits.setup` twice: before the renames to set up the engines, and afterwards to set
 up meshinfer's home directory.
 """
 
@@ -35,7 +35,7 @@ from meshinfer.system.locked_install import macos_for_wheels
 from meshinfer.system.windows.installation import Installation, add_to_user_path, say
 
 _IS_WINDOWS = sys.platform == "win32"
-_SETUP = "meshinfer.cli.share.kit.setup"
+_SETUP = "meshinfer.extras.kits.setup"
 _MARK = ".meshinfer-made"
 _OF_ENVIRONMENT = {"bin", "etc", "include", "lib", "lib64", "scripts", "share", "pyvenv.cfg", ".gitignore"}
 """The entries of a virtual environment, in lower case. Any others are the user's, and move to the new environment."""

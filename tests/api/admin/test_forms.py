@@ -14,8 +14,8 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.models.catalogue import FORMS
 from meshinfer.models.progress import Progress
+from meshinfer.node.model_files.pulls import Pulls
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.serving.model_files.pulls import Pulls
 from meshinfer.topology.card import TransferReport
 from tests.api.api_server import MODEL, running
 from tests.tools.backend import FakeBackend

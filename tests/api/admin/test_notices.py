@@ -6,7 +6,7 @@ import pytest
 
 from meshinfer.api.admin.notices import LOST_SECONDS, News
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
-from meshinfer.testing.cards import node_card
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat

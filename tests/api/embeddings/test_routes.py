@@ -14,7 +14,7 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.polling import wait_until
-from meshinfer.serving.sessions.service import EMBEDDINGS_PER_REQUEST
+from meshinfer.sessions.service import EMBEDDINGS_PER_REQUEST
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.embeddings.backend import CAT, CLS, EMBEDDER, MAX_TOKENS, RERANKER, SEP, WORDS, EmbeddingBackend
 from tests.tools.backend import Script

@@ -20,7 +20,7 @@ from PIL import ExifTags, Image, ImageCms, ImageOps
 
 from meshinfer.api.images.decoding import decode
 from meshinfer.base.errors import BadInput
-from meshinfer.documents.formats import file_in
+from meshinfer.parsers.formats import file_in
 from meshinfer.wire.images import MAX_IMAGE_PIXELS
 from tests.api.images.pictures import BLUE, HEIC_PORTRAIT, RED, WHITE, flag, saved
 

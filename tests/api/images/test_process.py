@@ -9,7 +9,7 @@ from meshinfer.api.images import process
 from meshinfer.api.images.decoding import decode
 from meshinfer.api.images.process import ImageProcess
 from meshinfer.base.errors import BadInput
-from meshinfer.documents.formats import file_in
+from meshinfer.parsers.formats import file_in
 from tests.api.images.pictures import data_url
 
 

@@ -19,7 +19,7 @@ from meshinfer.api.images.decoding import decode
 from meshinfer.api.images.process import ImageProcess
 from meshinfer.api.openai.responses.store import StoredResponses
 from meshinfer.base.errors import NoRoom
-from meshinfer.documents.formats import file_in
+from meshinfer.parsers.formats import file_in
 from meshinfer.wire.images import FIRST_IMAGE_ID, MAX_IMAGES, Image
 from tests.api.api_server import MODEL, Server, running
 from tests.api.images.pictures import data_url, flag, in_base64

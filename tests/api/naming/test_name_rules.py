@@ -8,7 +8,7 @@ from meshinfer.api.naming.model_names import ModelNames
 from meshinfer.base.ids import ModelId, NodeId, nodes_named
 from meshinfer.cli.agents.model_choice import model_among, model_to_get
 from meshinfer.models.sources.other_stores import OLLAMA, FoundModel
-from meshinfer.serving.records.files import stamped
+from meshinfer.node.records.files import stamped
 from meshinfer.wire.model_records import OWN, PULLED, ModelRecord
 
 SMALL, LLAMA = ModelId("smollm2-135m"), ModelId("mlx-community/Llama-3.2-1B-Instruct-4bit")

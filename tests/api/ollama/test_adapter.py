@@ -14,8 +14,8 @@ from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.ollama.details import capabilities, details
 from meshinfer.api.ollama.request import DEFAULT_SAMPLING, parse_chat, parse_generate
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
+from meshinfer.extras.simulator.cards import model_card
 from meshinfer.planning.model_card import LayerCard, TensorBytes
-from meshinfer.testing.cards import model_card
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated

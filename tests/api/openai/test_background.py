@@ -20,9 +20,9 @@ from meshinfer.api.detached import routes
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.base.polling import wait_until
-from meshinfer.serving.detached.requests import DetachedRequests
-from meshinfer.serving.detached.store import CopyStore
-from meshinfer.testing.cluster import Cluster
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.jobs.requests import DetachedRequests
+from meshinfer.jobs.store import CopyStore
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.images.pictures import data_url
 from tests.tools.backend import FakeBackend, Script
@@ -42,7 +42,7 @@ class Room:
         self.cluster.kill(self.cluster.nodes[index])
 
     def copies(self) -> list[int]:
-        return [len(node.serving.detached.store) for node in self.cluster.nodes]
+        return [len(node.services.detached.store) for node in self.cluster.nodes]
 
 
 @asynccontextmanager
@@ -50,13 +50,13 @@ async def room(directory: Path, count: int = 2) -> AsyncGenerator[Room]:
     async with Cluster(random.Random(1)).running(count) as cluster, AsyncExitStack() as stack:
         # A node's ledger learns of a peer up to 50 ms after its view. Until then, a new request gets no second holder.
         await cluster.until(
-            lambda: all(len(each.serving.detached._ledger.peers) == count - 1 for each in cluster.nodes)
+            lambda: all(len(each.services.detached._ledger.peers) == count - 1 for each in cluster.nodes)
         )
         servers = []
         for node in cluster.nodes:
             backend = FakeBackend(directory / node.name)
-            backend.detached, backend.registry = node.serving.detached, node.serving.registry
-            backend.batches = node.serving.batches
+            backend.detached, backend.registry = node.services.detached, node.services.registry
+            backend.batches = node.services.batches
             backend.take_images()
             servers.append(await stack.enter_async_context(running(directory / node.name, backend=backend)))
         yield Room(cluster, servers)

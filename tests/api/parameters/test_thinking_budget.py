@@ -11,7 +11,7 @@ import pytest
 from trio.testing import MockClock
 
 from meshinfer.api.parameters.thinking_budget import ThinkingBudget, within_budget
-from meshinfer.testing.cluster import at_once
+from meshinfer.extras.simulator.cluster import at_once
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest
 from tests.api.api_server import ASK, MODEL, running
 from tests.sim.whole_agents import three_of
@@ -90,7 +90,7 @@ async def test_a_failover_changes_no_token(autojump_clock: MockClock, monkeypatc
         async def tokens(lost_at: int | None) -> list[int]:
             answer: Any = SimpleNamespace(can_close_reasoning=True)
             request, ids = cluster.request((1, 2, 3) * 100, 60, 7, 600), list[int]()
-            async with within_budget(origin.serving.sessions.generate, request, budget, answer) as events:
+            async with within_budget(origin.services.sessions.generate, request, budget, answer) as events:
                 while not isinstance(event := await events.receive(), Finished):
                     if isinstance(event, Generated):
                         assert event.index == len(ids)

@@ -23,9 +23,9 @@ from meshinfer.api.security.access import ACCESS, ApiRole
 from meshinfer.api.security.client_keys import account_id
 from meshinfer.base.errors import Forbidden
 from meshinfer.cli.app import app
-from meshinfer.cli.commands.launch import _served
 from meshinfer.cli.conversation.autostart import preload
 from meshinfer.cli.conversation.streaming import Dials
+from meshinfer.extras.coding_agents.launch import _served
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.transport.home_lock import note_api, one_agent
 from meshinfer.transport.home_secret import secret_for

@@ -17,12 +17,12 @@ from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.api.images.urls import fetch
 from meshinfer.api.security.access import ApiRole
 from meshinfer.api.security.client_keys import ClientKey, new_key
-from meshinfer.api.security.failover import _TOKEN_SECONDS, FailoverTokens
+from meshinfer.api.security.page_tokens import _TOKEN_SECONDS, FailoverTokens
 from meshinfer.api.security.sign_in import SignInCookies
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
-from meshinfer.serving.records.registry import ModelRegistry
+from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.system.network.peer_account import PeerAccount
 from meshinfer.system.privacy import exposure
 from meshinfer.transport.libp2p.connections import listening_on, open_listeners

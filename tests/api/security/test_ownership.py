@@ -14,13 +14,13 @@ import httpx
 import pytest
 import trio
 
-from meshinfer.api.batches import job
 from meshinfer.api.security.access import ACCESS
 from meshinfer.base.ids import handle_of
+from meshinfer.extras.batches.api import job
 from meshinfer.system.network.peer_account import PeerAccount
 from tests.api.api_server import ASK, MODEL, Server, running
-from tests.api.batches.test_batches import line
 from tests.api.openai.test_background import room
+from tests.extras.batches.api.test_batches import line
 from tests.tools.backend import Script
 
 TEXT = "the-salaries"
@@ -60,7 +60,7 @@ OTHERS = {
     "this file has its own check": "POST /v1/files, POST /v1/cancel/{request_id}, DELETE /stored",
     "it reads a file as its protocol's chat route does": "POST /v1/messages/count_tokens, POST /tokenize",
     "tests/sim/failover/test_stored_files.py": "DELETE /members/{node:path}",
-    "tests/serving/test_logs.py, and the report in tests/e2e/test_features.py": "GET /logs",
+    "tests/node/test_logs.py, and the report in tests/e2e/test_features.py": "GET /logs",
     "saved chats: test_client_keys.py": """GET /api/tags, POST /api/show, POST /api/create, POST /api/copy, GET /models,
         GET /v1/models, GET /v1/models/{model_id:path}""",
     "it computes, and takes no id": """POST /api/chat, POST /api/generate, POST /api/embed, POST /api/embeddings,
@@ -191,7 +191,7 @@ async def test_each_caller_has_its_rights_on_each_route(
     async with room(tmp_path) as nodes:
         here, there = nodes.servers
         for server, node in zip(nodes.servers, nodes.cluster.nodes, strict=True):
-            server.backend.cache = node.serving.cache
+            server.backend.cache = node.services.cache
         ann, bob = [(await here.http("POST", "/keys", json={"name": name})).json()["key"] for name in ("ann", "bob")]
         owner, other_owner = Caller("owner", here), Caller("other owner", there)
         callers = [owner, other_owner, Caller("ann", here, ann), Caller("ann", there, ann), Caller("bob", there, bob)]

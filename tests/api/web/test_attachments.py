@@ -20,7 +20,7 @@ from tests.api.web.conftest import Node
 from tests.api.web.test_backup import back_up, restore
 from tests.api.web.test_chat_history import button, field, last_prompt, say
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
-from tests.documents.handmade import at, pdf
+from tests.extras.documents.handmade import at, pdf
 from tests.tools.backend import Script
 
 DOCUMENTS = "**/documents?*"

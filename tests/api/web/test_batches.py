@@ -8,9 +8,9 @@ from typing import Any
 import trio
 from playwright.sync_api import expect
 
-from meshinfer.cli.batch.submission import BatchApi
-from tests.api.batches.test_batches import lines
+from meshinfer.extras.batches.cli.submission import BatchApi
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
+from tests.extras.batches.api.test_batches import lines
 from tests.tools.backend import Script
 
 

@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
-from meshinfer.serving.detached.requests import DetachedRequests
+from meshinfer.jobs.requests import DetachedRequests
 from meshinfer.wire.mesh_name import MeshName
 from tests.api.web.conftest import Node, Tab
 from tests.api.web.test_attachments import attach

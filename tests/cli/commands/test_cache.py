@@ -11,16 +11,16 @@ from typer.testing import CliRunner
 
 from meshinfer.base.errors import DeadlineExceeded
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.blocks import BlockNames, CacheKind, KvBlock
-from meshinfer.caches.limits import CacheLimits
-from meshinfer.caches.privacy import CachePrivacy
-from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.cli.app import app
 from meshinfer.cli.commands.cache import replica_lines
 from meshinfer.cli.commands.status import pauses
 from meshinfer.cli.configuration.settings_file import settings_of
-from meshinfer.serving.detached.database import DIRECTORY, CopyDatabase
-from meshinfer.serving.records.files import store_mesh_id
+from meshinfer.jobs.database import DIRECTORY, CopyDatabase
+from meshinfer.node.records.files import store_mesh_id
+from meshinfer.prefix_cache.blocks import BlockNames, CacheKind, KvBlock
+from meshinfer.prefix_cache.limits import CacheLimits
+from meshinfer.prefix_cache.privacy import CachePrivacy
+from meshinfer.prefix_cache.store import BlockStore, cache_directory
 from meshinfer.transport.mesh_key import join, new_join_code
 from tests.api.api_server import running
 from tests.tools.backend import NODE_IDS

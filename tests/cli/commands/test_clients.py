@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from meshinfer.api.spec.clients import CLIENTS
 from meshinfer.cli.app import app
-from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
-from meshinfer.cli.coding_setup.places import Invocation, Served
+from meshinfer.extras.coding_agents.places import Invocation, Served
+from meshinfer.extras.coding_agents.supported import CODING_AGENTS
 from tests.cli.powershell import needs_powershell, run_powershell
 from tests.cli.scripted_agent import ScriptedAgent
 

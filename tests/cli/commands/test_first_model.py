@@ -7,8 +7,8 @@ import pytest
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.cli.agents.up_output import FirstModel
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.forms import suggested_model
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.graph import Topology
 

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.serving.records.files import store_mesh_id, write_records
+from meshinfer.node.records.files import store_mesh_id, write_records
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, join, new_join_code
 from meshinfer.wire.model_records import OWN, ModelRecord
 from tests.system.privacy_kit import is_private

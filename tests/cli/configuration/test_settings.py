@@ -9,11 +9,11 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.base.errors import BadInput
-from meshinfer.caches.limits import CacheLimits
 from meshinfer.cli.app import app
 from meshinfer.cli.commands import up
 from meshinfer.cli.configuration.settings import with_values
 from meshinfer.config import Settings
+from meshinfer.prefix_cache.limits import CacheLimits
 
 USUAL = Settings(home=Path("/home"))
 

@@ -9,10 +9,10 @@ from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
 from meshinfer.cli.doctor import confinement
+from meshinfer.parsers.process import Confinement
 from meshinfer.system.confinement.attempts import AttemptResult
 from meshinfer.system.confinement.gaps import READ_FILES
 from meshinfer.system.confinement.process import UNCONFINED, gaps_of
-from meshinfer.wire.parser_process import Confinement
 from tests.system.confinement.kit import USABLE
 
 

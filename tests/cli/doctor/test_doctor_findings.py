@@ -14,7 +14,7 @@ import pytest
 from meshinfer.api.admin.recent_warnings import KEPT_WARNINGS, RecentWarnings
 from meshinfer.cli.doctor.machine import clock, disk, power, settings, versions
 from meshinfer.cli.doctor.mesh import findings, incomplete_models
-from meshinfer.serving.reachability import ALLOW_RUNNERS
+from meshinfer.node.reachability import ALLOW_RUNNERS
 from meshinfer.system.hardware.power import Battery, minutes_of_gnome, minutes_of_macos
 from meshinfer.system.network.local_network import NO_PATH, REFUSED, advice
 from meshinfer.wire.warning_topics import WarningTopic

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from meshinfer.base.node_names import note_models, note_name
 from meshinfer.cli.app import app
 from meshinfer.cli.doctor.finding import Finding
-from meshinfer.serving.logs.log_file import writing_log
+from meshinfer.node.logs.log_file import writing_log
 
 TOKEN = "hf_" + "t" * 30
 

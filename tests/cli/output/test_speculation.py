@@ -8,8 +8,8 @@ import pytest
 from meshinfer.api.admin.instance_json import instance_to_json
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.cli.output.speculation import drafts_text
-from meshinfer.serving.instances import instances
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, node_card
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, node_card
+from meshinfer.node.instances import instances
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, AutoDraft, Placement, Seat

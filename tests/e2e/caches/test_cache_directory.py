@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.caches.store import BlockStore, cache_directory
+from meshinfer.prefix_cache.store import BlockStore, cache_directory
 from meshinfer.transport.mesh_key import new_join_code
-from tests.caches.store_kit import block_files
 from tests.e2e.mesh import FRANCE, ask, local_mesh, wait_until
+from tests.prefix_cache.store_kit import block_files
 
 OPTIONS = ("--memory", "1GiB", "--no-discovery")
 PROMPT = "Paris is large. " * 40 + FRANCE

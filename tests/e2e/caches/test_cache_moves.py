@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from tests.tools.real_agents.agent_group import HTTP, MODEL, agent_group
 from tests.tools.real_agents.machines import OneMachine
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from meshinfer.api.spec.clients import CLIENTS, output_limit
-from meshinfer.caches.blocks import BLOCK_TOKENS
-from meshinfer.cli.coding_setup.coding_agents import CODING_AGENTS
+from meshinfer.extras.coding_agents.supported import CODING_AGENTS
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from tests.e2e.coding_agents import ELSEWHERE, TASK, launch
 from tests.e2e.coding_agents.usual_settings import usual_settings
 from tests.tools.real_agents.machines import needs_root

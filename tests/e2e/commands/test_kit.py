@@ -1,4 +1,4 @@
-"""A real kit for this system installs without the tests' Python, and its agent answers. `tests/cli/kit` has the rest."""
+"""A real kit for this system installs without the tests' Python, and its agent answers. `tests/extras/kits` has the rest."""
 
 # Needs llama.cpp.
 
@@ -20,7 +20,7 @@ QUESTION = "What is the name of the capital of France?"
 
 
 @pytest.mark.ci
-@pytest.mark.posix("tests/cli/kit/test_blank_laptops.py has this for Windows")
+@pytest.mark.posix("tests/extras/kits/test_blank_laptops.py has this for Windows")
 @pytest.mark.timeout(900)
 def test_a_kit_installs_meshinfer_with_its_model(tmp_path: Path):
     stick, user, home = tmp_path / "Zoë's stick", tmp_path / "Zoë", tmp_path / "home"

@@ -90,7 +90,7 @@ def test_a_command_restarts_its_own_agent_once_that_is_idle(home: Path, tmp_path
 
     pid = pid_of(home)
     assert "belongs to the installation in" in notice(ROOT)
-    (package / "agent.py").write_text("import a_new_library")
+    (package / "agent" / "main.py").write_text("import a_new_library")
     assert "Complete the installation" in notice(package.parent)
     assert pid_of(home) == pid
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.ids import ModelId
-from meshinfer.caches.store import BlockStore, cache_directory
 from meshinfer.models.store import ModelStore
+from meshinfer.prefix_cache.store import BlockStore, cache_directory
 from tests.e2e.mesh import FRANCE, MODEL, PLACE_SECONDS, ask, get, local_mesh, wait_until
 from tests.tools.real_agents.machines import busy_cores
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from meshinfer.base.units import MIB
-from meshinfer.serving.absences import STALL_SECONDS
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
+from meshinfer.failover.absences import STALL_SECONDS
 from tests import slow_except
 from tests.tools.real_agents.agent_group import HTTP, MODEL, AgentGroup, agent_group, get, instances, wait_for
 from tests.tools.real_agents.stream_client import Question, ask

@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from meshinfer.serving.machine.speed_book import DISTURBED_AGAIN_SECONDS, USUAL_KIND, SpeedBook
+from meshinfer.machine.speed_book import DISTURBED_AGAIN_SECONDS, USUAL_KIND, SpeedBook
 from meshinfer.system.agent_process import ending, start
 from meshinfer.wire.speed_probe import LayerShape
 from tests.e2e.mesh import wait_until

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.serving.model_files.files import LOOK_SECONDS
+from meshinfer.node.model_files.files import LOOK_SECONDS
 from meshinfer.system.agent_process import end
 from tests.e2e.mesh import (
     HTTP,

@@ -57,8 +57,8 @@ def mesh(tmp_path_factory: pytest.TempPathFactory, model_store: Path) -> Iterato
         patch.delenv("OLLAMA_MODELS", raising=False)
         patch.setenv("HF_HUB_OFFLINE", "1")
         patch.setattr(constants, "HF_HUB_OFFLINE", True)
-        patch.setattr("meshinfer.cli.commands.launch.find_program", lambda _: sys.executable)
-        patch.setattr("meshinfer.cli.commands.launch.replace_process", lambda *_: None)
+        patch.setattr("meshinfer.extras.coding_agents.launch.find_program", lambda _: sys.executable)
+        patch.setattr("meshinfer.extras.coding_agents.launch.replace_process", lambda *_: None)
         with local_mesh(directory, model_store, ("alpha",)) as started:
             yield started
 

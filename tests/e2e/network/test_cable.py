@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from meshinfer.base.units import MIB
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from tests.tools.real_agents.agent_group import MODEL, AgentGroup, agent_group, get, instances, wait_for
 from tests.tools.real_agents.stream_client import Question, ask
 from tests.tools.real_agents.wifi import Radio, WifiLaptops

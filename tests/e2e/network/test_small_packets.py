@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.units import MIB
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from meshinfer.wire.warning_topics import WarningTopic
 from tests.tools.real_agents.agent_group import MODEL, AgentGroup, agent_group, get, instances, wait_for
 from tests.tools.real_agents.stream_client import Question, ask

@@ -15,10 +15,10 @@ if "meshinfer.cli" in sys.orig_argv and "up" in sys.orig_argv:
 
     import trio.lowlevel
 
+    from meshinfer.machine import devices, facts
+    from meshinfer.machine.disk_probe import DiskProbe
+    from meshinfer.machine.speed_book import SpeedBook
     from meshinfer.models.engine_jobs import run_engine
-    from meshinfer.serving.machine import devices, facts
-    from meshinfer.serving.machine.disk_probe import DiskProbe
-    from meshinfer.serving.machine.speed_book import SpeedBook
     from meshinfer.system.files import read_file, write_atomically
 
     async def shared_report(arguments, seconds):

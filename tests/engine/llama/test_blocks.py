@@ -14,7 +14,6 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
-from meshinfer.caches.blocks import BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.engine.llama import context as llama_context
 from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.layer_range import load_range
@@ -22,6 +21,7 @@ from meshinfer.engine.llama.loading import cuts as llama_cuts
 from meshinfer.engine.llama.stage import LlamaStage
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES
+from meshinfer.prefix_cache.blocks import BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Offload, Placement, Seat
 from meshinfer.wire.images import PromptImage

@@ -14,8 +14,8 @@ import pytest
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.llama.machine.devices import model_parameters
+from meshinfer.machine.devices import find_devices
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
-from meshinfer.serving.machine.devices import find_devices
 from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
 from meshinfer.topology.placement import DeviceLayers, Offload
 from tests.engine.llama.stage_kit import write_gguf_model

@@ -13,10 +13,10 @@ import pytest
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.engine.llama.graphs.graph_cut import GraphHook
 from meshinfer.engine.llama.loading.cuts import legal_cuts
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
 from meshinfer.planning.capacity.llama_memory import ROLLING_BACK, LlamaNeeds
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
 from tests import slow_except

@@ -17,12 +17,12 @@ from PIL import Image as Pillow
 
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra, ProtocolError
 from meshinfer.base.ids import ModelId
-from meshinfer.documents import pixel_process
 from meshinfer.engine.llama.library import lc, load_mtmd
 from meshinfer.engine.llama.loading import cuts as llama_cuts
 from meshinfer.engine.llama.loading.describe import describe
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.stored_pieces import StoredRanges
+from meshinfer.parsers import pixel_process
 from meshinfer.planning.model_card import TYPICAL_IMAGE_SIZE
 from meshinfer.wire.images import Image, ImageLayout, ImageRun, PromptImage, place_image
 from meshinfer.wire.steps import CacheOperation, StepControl

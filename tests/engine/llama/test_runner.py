@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.serving.seats.runner_process import RunnerProcess, crash_report
+from meshinfer.seats.runner_process import RunnerProcess, crash_report
 from meshinfer.system.host import is_linux
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
 from meshinfer.wire.runner_control import Loaded, LoadSeat, PrepareEngine, RunnerFailed, RunnerMessage

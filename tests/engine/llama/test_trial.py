@@ -9,9 +9,9 @@ import trio
 
 from meshinfer.base.errors import EngineFault, MeshinferError, OutOfMemory
 from meshinfer.cli.engine import wheels
-from meshinfer.serving.machine import device_trials
-from meshinfer.serving.machine.device_trials import HANGS, run_trial
-from meshinfer.serving.machine.speed_process import ProbeQuestion, ask_process
+from meshinfer.machine import device_trials
+from meshinfer.machine.device_trials import HANGS, run_trial
+from meshinfer.machine.speed_process import ProbeQuestion, ask_process
 from meshinfer.wire.speed_probe import LayerShape
 from tests.engine.layer_errors import FAULTS
 from tests.engine.llama.faulty_gpu import GPU, linux_only, plug_in

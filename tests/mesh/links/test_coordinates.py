@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.phantoms import SMALL_PHANTOMS, SOFTWARE_SECONDS, Phantom, forty_sites
 from meshinfer.mesh.links.coordinates import Coordinates, at_origin
 from meshinfer.mesh.neighbours import wanted
-from meshinfer.testing.cards import node_card
-from meshinfer.testing.phantoms import SMALL_PHANTOMS, SOFTWARE_SECONDS, Phantom, forty_sites
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import DIMENSIONS, Coordinate, Link, distance_seconds
 from meshinfer.wire.codec import decode, encode

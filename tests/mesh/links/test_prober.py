@@ -20,10 +20,10 @@ import trio
 from meshinfer.base.errors import MeshinferError, PeerLost, ProtocolError, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.mesh import Mesh, MeshSettings
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.pipeline.connections.channel import Channel
-from meshinfer.testing.cards import node_card
 from meshinfer.transport import probe_channel
 from meshinfer.transport.arrivals import Arrival
 from meshinfer.transport.certificates import client_context, make_certificate

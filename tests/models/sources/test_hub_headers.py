@@ -10,6 +10,7 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.phantoms import MIDDLING, WIRE, Phantom, PhantomNode
 from meshinfer.models import engine_jobs
 from meshinfer.models import progress as download_rate
 from meshinfer.models.digests import digest_of
@@ -20,7 +21,6 @@ from meshinfer.models.store import ModelStore
 from meshinfer.planning.files.downloads import as_if_everywhere, fetches
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.phantoms import MIDDLING, WIRE, Phantom, PhantomNode
 from meshinfer.wire.messages import HubModel
 from tests.models.hub_kit import forget_hub_settings, use_hub
 from tests.tools.hub_server import HubServer, OnlyHeader, hub_server

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.transfer.throttling import LINGER_SECONDS, TRICKLE_SHARE, RightOfWay
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, SeatReport, SeatState, TransferReport
 from meshinfer.topology.placement import Placement, Seat
 

@@ -21,8 +21,8 @@ from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.chunks import CHUNK_BYTES, FileRange, read_ranges
 from meshinfer.models.transfer.exchange import NotShared
 from meshinfer.models.transfer.whole_files import TextCache, cancellable, fetch_from_peer
-from meshinfer.serving.model_files.files import ModelFiles
-from meshinfer.serving.model_files.pulls import Transfers
+from meshinfer.node.model_files.files import ModelFiles
+from meshinfer.node.model_files.pulls import Transfers
 from meshinfer.text.model import TextModel
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import ModelChunk, ModelChunkRequest, ModelFile, ModelInfo

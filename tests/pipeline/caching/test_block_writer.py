@@ -11,8 +11,6 @@ from typing import Any
 
 import pytest
 
-from meshinfer.caches.blocks import BlockNames, KvBlock
-from meshinfer.caches.store import BlockStore
 from meshinfer.engine.interface import CacheSize
 from meshinfer.pipeline.caching import block_queue, rolling_snapshots
 from meshinfer.pipeline.caching.block_reader import DiskLookup
@@ -20,6 +18,8 @@ from meshinfer.pipeline.caching.block_writer import REST_SECONDS, RETRY_SECONDS,
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.pipeline.caching.rolling_snapshots import BYTES_PER_SECOND, RollingSnapshots
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
+from meshinfer.prefix_cache.blocks import BlockNames, KvBlock
+from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import SessionStart, StepControl
 from tests.engine.test_conformance import SUBJECTS, WITH_STATE, Model, Pipeline, exact_greedy

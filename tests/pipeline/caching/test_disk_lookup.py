@@ -14,17 +14,17 @@ import pytest
 
 from meshinfer.base.errors import OutOfMemory, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId, SessionId
-from meshinfer.caches.blocks import BLOCK_TOKENS, BlockNames, KvBlock
-from meshinfer.caches.store import BlockStore
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_engine import ExactStage
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.pipeline.caching.resume import MOST_READ_SECONDS, plan_restoring, plan_resuming
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.admission import LONG_PROMPT_TOKENS
 from meshinfer.pipeline.scheduling.pending_steps import PendingSteps
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_engine import ExactStage
-from meshinfer.testing.first_stage import FirstStage
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockNames, KvBlock
+from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.records import Sampling

@@ -17,13 +17,13 @@ from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Activations
 from meshinfer.engine.mlx import stepping
 from meshinfer.engine.mlx.caches.cache_entry import Entry
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.caching.prefix_cache import SessionTable, Trace
 from meshinfer.pipeline.caching.replay_log import ReplayLog, StepTensors
 from meshinfer.pipeline.caching.resume import plan_resuming
 from meshinfer.pipeline.connections.channel import Channel as PipelineChannel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.waiting_sessions import MAX_WAITING, MAX_WAITING_RESUMED
-from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.frames import Frame, Tensor, TensorSpec
 from meshinfer.wire.records import RUNNER_RECORDS, OpenSession, RunnerRecord, Sampling, SessionFailed
 from meshinfer.wire.steps import Kept, SessionStart, StepControl

@@ -12,11 +12,11 @@ from typing import Any, cast
 import pytest
 
 from meshinfer.engine.mlx.stepping import as_tensors
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.batching import MicroBatches
-from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.steps import StepControl
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.caching.test_resume import GREEDY, SESSIONS, without_loss

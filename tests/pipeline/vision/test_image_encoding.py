@@ -12,14 +12,14 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_images import ExactEncoder, exact_image, exact_prompt
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.pipeline.vision.feature_cache import LEAST_BYTES, FeatureCache
 from meshinfer.pipeline.vision.image_positions import LEAST_HIT_TOKENS
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_images import ExactEncoder, exact_image, exact_prompt
-from meshinfer.testing.first_stage import FirstStage
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.images import FIRST_IMAGE_ID, MAX_BIDIRECTIONAL_TOKENS, Image
 from meshinfer.wire.records import RUNNER_RECORDS, ImageFile, ImageWanted, OpenSession, Sampling, SessionFailed

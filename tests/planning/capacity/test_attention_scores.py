@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.pipeline.scheduling.chunk_size import ChunkSize
 from meshinfer.planning.capacity.memory import activation_bytes
 from meshinfer.planning.capacity.pool_sizes import longest_context
@@ -18,7 +19,6 @@ from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology

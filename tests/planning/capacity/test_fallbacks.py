@@ -6,6 +6,7 @@ from itertools import groupby, product
 import pytest
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.fallbacks import (
     last_resort_permits,
     pool_steps,
@@ -19,7 +20,6 @@ from meshinfer.planning.planner import plan_for, validate_placement
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports.preview_texts import refused
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from tests.planning.planning_cases import mesh
 from tests.tools.machine_cards import gguf_model, macbook
 

@@ -22,6 +22,10 @@ from meshinfer.cli.configuration.settings import with_values
 from meshinfer.cli.configuration.settings_file import FILE_NAME, settings_of
 from meshinfer.cli.doctor.machine import engine
 from meshinfer.config import Settings
+from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.machine import facts
+from meshinfer.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
+from meshinfer.machine.usable_memory import children_bytes
 from meshinfer.models.catalogue import KNOWN, KnownModel
 from meshinfer.models.catalogue_cards import catalogue_card
 from meshinfer.planning.capacity.memory import activation_bytes, fuses_attention
@@ -29,14 +33,10 @@ from meshinfer.planning.capacity.pool_sizes import fits_in_order
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.machine import facts
-from meshinfer.serving.machine.facts import EngineFacts, MachineFacts, measure_machine, settings_on
-from meshinfer.serving.machine.usable_memory import children_bytes
-from meshinfer.serving.seats.runner_orders import _in_flight
+from meshinfer.seats.runner_orders import _in_flight
 from meshinfer.system.hardware import memory as available_memory
 from meshinfer.system.hardware.memory import peak_resident_bytes, resident_bytes
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import Device

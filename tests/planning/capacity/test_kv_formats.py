@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, RangeNeeds
 from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from tests.planning.planning_cases import mesh
 
 MODEL = replace(

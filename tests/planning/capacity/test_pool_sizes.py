@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.pool_sizes import longest_context, pool_sizes
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 
 MODEL = model_card((8 * MIB,) * 8, kv_elements_per_token=512)

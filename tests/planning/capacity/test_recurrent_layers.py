@@ -5,15 +5,15 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.machine.speed_book import SpeedBook, wanted_kinds
+from meshinfer.machine.speed_probe import context_held
 from meshinfer.planning.costs.cost import StageSpeed, layer_decode_seconds, layer_prefill_seconds, prefill_time
 from meshinfer.planning.costs.measured import node_rates
 from meshinfer.planning.costs.work import layer_work, model_work
 from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.machine.speed_book import SpeedBook, wanted_kinds
-from meshinfer.serving.machine.speed_probe import context_held
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed

@@ -6,6 +6,7 @@ import pytest
 
 from meshinfer.api.admin.placements import placement_to_json
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory, snapshot_bytes
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
@@ -13,7 +14,6 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.arithmetic import Arithmetic
 from tests.planning.planning_cases import mesh
 

@@ -9,6 +9,7 @@ from meshinfer.api.admin.placements import placement_from_json, placement_to_jso
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.memory import (
     DRAFT_CHUNK_TOKENS,
     PREFILL_CHUNK_TOKENS,
@@ -19,7 +20,6 @@ from meshinfer.planning.capacity.memory import (
 from meshinfer.planning.model_card import draft_of, with_draft
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Placement

@@ -8,13 +8,13 @@ from meshinfer.api.admin.placements import placement_from_json, placement_to_jso
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
 from meshinfer.planning.failover.repair import taken_over
 from meshinfer.planning.model_card import ModelCard, MtpCard, TensorBytes, with_draft
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Seat

@@ -6,13 +6,13 @@ import pytest
 
 from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
 from meshinfer.planning.failover.repair import repairs
 from meshinfer.planning.model_card import EngineCard, ModelCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

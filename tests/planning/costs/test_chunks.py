@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.ids import InstanceId
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.shared_prefill import PrefillQuery, plan_prefill
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshinfer.extras.simulator.phantoms import FAST, MIDDLING, SLOW, dense_model
 from meshinfer.planning.costs.cost import (
     WORTH_SPLITTING,
     LayerWork,
@@ -24,7 +25,6 @@ from meshinfer.planning.costs.cost import (
     prefill_time,
     worth_moving,
 )
-from meshinfer.testing.phantoms import FAST, MIDDLING, SLOW, dense_model
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 
 LAYER = LayerWork(dense_bytes=1000.0, flops_per_token=2000.0, cache_bytes_per_token=10.0, attention_flops_per_pair=4.0)

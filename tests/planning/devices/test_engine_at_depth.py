@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.recent_requests import for_recent_requests, recent_sizes
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard, RequestSizes
 from tests.planning.planning_cases import mesh
 from tests.tools.machine_cards import cpu, gguf_model, speeds, with_llama

@@ -13,6 +13,8 @@ import pytest
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.placement.leasing import refusal_error
 from meshinfer.planning.capacity.llama_memory import LlamaNeeds
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.costs.chunks import chunk_cost
@@ -30,8 +32,6 @@ from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.leasing import refusal_error
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import BackupReport, ModelFault, NodeCard
 from meshinfer.topology.devices import Device, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, seat_memory
 from meshinfer.planning.failover.disk_repair import FITS_MEMORY, DiskOutcome
 from meshinfer.planning.failover.failovers import repair_from_disk
@@ -18,7 +19,6 @@ from meshinfer.planning.model_card import ModelCard, with_kv_format
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import HeldPart, NodeCard, RequestSizes
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import LLAMA_ENGINE, Offload, Placement, Seat

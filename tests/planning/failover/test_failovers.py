@@ -10,11 +10,11 @@ import pytest
 
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.failover.failovers import failovers
 from meshinfer.planning.failover.losses import PlacedModel, losses
 from meshinfer.planning.failover.repair import repairs
 from meshinfer.planning.plan import Failover
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import BackupReport, NodeCard, ReplicaReport, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

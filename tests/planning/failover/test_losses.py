@@ -4,11 +4,11 @@ from dataclasses import replace
 
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.failover.losses import PlacedModel, losses, lost_layers, only_copies
 from meshinfer.planning.plan import ModelLayers
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import HeldPart, SeatReport, TransferReport
 from meshinfer.topology.graph import Topology
 

@@ -9,8 +9,8 @@ import pytest
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.failover.repair import repairs, uses_any
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, RING, Placement, Seat

@@ -8,8 +8,8 @@ from typing import Any
 
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.failover.replicas import backup_node, replica_node, spare_layers
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.topology.card import BackupReport, NodeCard, SeatReport
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
 

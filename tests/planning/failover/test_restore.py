@@ -8,9 +8,9 @@ import pytest
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.failover.replicas import uses_blocks
 from meshinfer.planning.failover.restore import CacheLag, CacheWait, cache_move_seconds, prefill_seconds
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
 

@@ -17,6 +17,7 @@ from random import Random
 from statistics import median
 
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.models.forms import chosen_form
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, pool_sizes
@@ -25,7 +26,6 @@ from meshinfer.planning.files.form_prices import SHORT_TURN, turn_seconds
 from meshinfer.planning.files.model_form import ModelForm
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import RAM_POOL, Device, MemoryPool
 from meshinfer.topology.graph import Topology

@@ -7,6 +7,8 @@ import pytest
 
 from meshinfer.base.ids import instance_id_for
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card as card_of
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.files.downloads import as_if_everywhere
@@ -14,8 +16,6 @@ from meshinfer.planning.plan import Preview, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.reports.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card as card_of
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import HeldPart, NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 

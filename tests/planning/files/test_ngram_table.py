@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.catalogue import FORMS
 from meshinfer.planning.failover.failovers import PlacedModel, failover_without
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import Placement
 from tests.planning.files.regret import WIFI, connected

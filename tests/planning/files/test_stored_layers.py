@@ -14,14 +14,14 @@ from trio.testing import MockClock
 
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
+from meshinfer.extras.simulator.cluster import at_once
+from meshinfer.node.model_files.files import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
 from meshinfer.planning.failover.replicas import backup_node
 from meshinfer.planning.files.downloads import fetches, load_seconds
 from meshinfer.planning.files.stored_layers import has_files, missing_layers, stores, stores_seat
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.model_files.files import LOOK_SECONDS, RETRY_SECONDS, keep_spare_copies
-from meshinfer.testing.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
-from meshinfer.testing.cluster import at_once
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

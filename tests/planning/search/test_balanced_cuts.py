@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
 from meshinfer.planning.capacity.memory import FULL, NodeCapacity, RangeNeeds, activation_bytes, seat_memory
 from meshinfer.planning.search.balanced_cuts import balanced_cuts
 from meshinfer.planning.search.cut_points import boundaries, furthest
-from meshinfer.testing.cards import model_card
 from meshinfer.topology.arithmetic import Arithmetic
 from tests.planning.planning_cases import models, nodes, placement_of, workloads
 

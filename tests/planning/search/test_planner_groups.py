@@ -6,6 +6,7 @@ import pytest
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.planning.costs.all_reduce import sum_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Refusal
@@ -13,7 +14,6 @@ from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports.tensor_verdict import tensor_verdict
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import node_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DIRECT, JACCL, RING
 from tests.planning.planning_cases import (

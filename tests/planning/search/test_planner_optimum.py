@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.costs.cost import hop_seconds
 from meshinfer.planning.costs.measured import link_rates
 from meshinfer.planning.plan import Plan
@@ -24,7 +25,6 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.placement_search import Pipeline, quickest, quickest_with_groups
 from meshinfer.planning.search.stage_hosts import StageHost
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card, node_card
 from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

@@ -13,14 +13,14 @@ import trio
 
 from meshinfer.base.errors import DeadlineExceeded
 from meshinfer.base.units import MIB
-from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 from meshinfer.wire.messages import Place
@@ -54,10 +54,10 @@ class Mesh:
 
     async def place(self, *seats: tuple[SimNode, int, int], workload: Workload = WORKLOAD) -> None:
         model = self.cluster.model
-        preview = await self.origin.serving.planner.preview(model.model_id, workload, Constraints(), replaces=True)
+        preview = await self.origin.services.planner.preview(model.model_id, workload, Constraints(), replaces=True)
         chosen = tuple(Seat(node.node_id, start, end) for node, start, end in seats)
         placement = replace(preview.plans[0].placement, seats=chosen)
-        await self.origin.serving.planner_client.place(
+        await self.origin.services.planner_client.place(
             Place(model.model_id, workload, Constraints(), placement, replaces=True)
         )
 
@@ -70,7 +70,7 @@ class Mesh:
         return prompt + answer
 
     async def leave(self, node: SimNode) -> None:
-        await node.serving.leave("node left")
+        await node.services.leave("node left")
         await node.mesh.leave()
         self.cluster.kill(node)
 
@@ -81,7 +81,7 @@ async def running(count: int, model: ModelCard, *, replicas: bool = False) -> As
     cluster = Cluster(random.Random(1), model=model, speed=SPEED, settings={"shared_prefill": replicas})
     with pytest.MonkeyPatch.context() as patch:
         if not replicas:
-            patch.setattr("meshinfer.serving.caches.sync.replica_node", lambda *_: None)
+            patch.setattr("meshinfer.failover.replicas.sync.replica_node", lambda *_: None)
         async with cluster.running(count):
             await trio.sleep(1)
             yield Mesh(cluster)
@@ -111,7 +111,7 @@ async def test_a_pool_that_grows_onto_other_nodes_takes_its_cache_along(model: M
         small, large = mesh.cluster.nodes
         await mesh.place((small, 0, 8), workload=Workload(1024, 1))
         conversation = await mesh.ask(PROMPT, 5)
-        small.serving.this_node.announce(memory_usable_bytes=20 * MIB)
+        small.services.this_node.announce(memory_usable_bytes=20 * MIB)
         await trio.sleep(3)
         await mesh.ask((*conversation, *range(100)), 1)
         assert large.node_id in mesh.placement.node_ids
@@ -121,7 +121,7 @@ async def test_a_pool_that_grows_onto_other_nodes_takes_its_cache_along(model: M
 @BOTH
 async def test_a_faster_node_that_joins_takes_over_during_an_answer(model: ModelCard, autojump_clock) -> None:
     def measure(node: SimNode, step_seconds: float) -> None:
-        node.serving.this_node.announce(speeds=(KindSpeed("q4g64", NodeSpeed(32 * MIB / step_seconds, 1e10, 0.0)),))
+        node.services.this_node.announce(speeds=(KindSpeed("q4g64", NodeSpeed(32 * MIB / step_seconds, 1e10, 0.0)),))
 
     async with running(1, model) as mesh, trio.open_nursery() as nursery:
         slow, times = mesh.origin, []
@@ -176,7 +176,7 @@ async def test_a_lost_or_stalled_source_does_not_hold_up_a_session(fault: str, a
             await trio.sleep_forever()
 
         if fault == "stall":  # it lists its blocks, but sends none
-            new.serving.cache_sync.exchange.fetch = never
+            new.services.cache_sync.exchange.fetch = never
         else:
             getattr(mesh.cluster, fault)(old)
         with trio.fail_after(8):  # in virtual time
@@ -193,7 +193,7 @@ async def test_a_session_waits_for_its_own_blocks_and_not_for_others(autojump_cl
         await mesh.ask(OTHER_PROMPT, 5)
         await trio.sleep(90)
         await mesh.ask((1, 2), 1)  # neither of the long conversations is in use now
-        exchange = new.serving.cache_sync.exchange
+        exchange = new.services.cache_sync.exchange
         fetch = exchange.fetch
 
         async def only_at_full_speed(node_id, batch, network_share: float):
@@ -216,8 +216,8 @@ async def test_a_session_waits_for_a_busy_source_to_list_its_blocks(
         new, old = mesh.cluster.nodes
         await mesh.place((old, 0, 8))
         conversation = await mesh.ask(PROMPT, 5)
-        exchange, speed = new.serving.cache_sync.exchange, NodeSpeed(32 * MIB / step_seconds, 1e7 / step_seconds, 0.0)
-        new.serving.this_node.announce(speeds=(KindSpeed("q4g64", speed),))
+        exchange, speed = new.services.cache_sync.exchange, NodeSpeed(32 * MIB / step_seconds, 1e7 / step_seconds, 0.0)
+        new.services.this_node.announce(speeds=(KindSpeed("q4g64", speed),))
         list_blocks = exchange.list_blocks
 
         async def slowly(node_id, request, timeout_seconds: float):

@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 import trio
 
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.node.cache_control import CacheControl
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.caches.control import CacheControl
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.wire.requests import Generated
 from tests.sim.whole_agents import simulate
@@ -28,8 +28,8 @@ def play(scenario: Callable[[Cluster], Awaitable[None]]) -> None:
 
 
 def cache(node: SimNode) -> CacheControl:
-    assert node.serving.cache is not None
-    return node.serving.cache
+    assert node.services.cache is not None
+    return node.services.cache
 
 
 def storing(cluster: Cluster) -> set[str]:
@@ -39,7 +39,7 @@ def storing(cluster: Cluster) -> set[str]:
 async def cached_tokens(cluster: Cluster, origin: SimNode, *, stores_cache: bool = True) -> int:
     """Ask, and wait for the replicas."""
     request = replace(cluster.request(PROMPT, 4, workload=WORKLOAD), stores_cache=stores_cache)
-    async with origin.serving.sessions.generate(request) as events:
+    async with origin.services.sessions.generate(request) as events:
         tokens = [event async for event in events if isinstance(event, Generated)]
     assert tuple(token.token_id for token in tokens) == exact_answer(PROMPT, 7, 4)
     await trio.sleep(REPLICATION_SECONDS)
@@ -91,7 +91,7 @@ def test_a_response_that_runs_during_a_clear_stores_no_more(fails_over: bool) ->
         await cached_tokens(cluster, cluster.nodes[0])
         (instance,) = cluster.nodes[0].instances()
         origin = next(node for node in cluster.nodes if node.node_id not in instance.placement.node_ids)
-        async with origin.serving.sessions.generate(cluster.request(PROMPT, 300, workload=WORKLOAD)) as events:
+        async with origin.services.sessions.generate(cluster.request(PROMPT, 300, workload=WORKLOAD)) as events:
             async for event in events:
                 if isinstance(event, Generated) and event.index == 5:
                     await cache(origin).clear(ALL_MODELS, None)

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshinfer.caches.blocks import BLOCK_TOKENS
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from tests.sim.caches.test_cache_moves import DENSE, PROMPT, RECURRENT, WORKLOAD, Mesh, running
 from tests.sim.caches.test_disk_lookup import restart_after_a_turn
 

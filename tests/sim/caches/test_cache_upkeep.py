@@ -8,10 +8,10 @@ from random import Random
 import trio
 from trio.testing import MockClock
 
-from meshinfer.serving.caches.upkeep import TRIM_SECONDS, TRIMS_PER_EXPIRY
-from meshinfer.testing.cluster import Cluster
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.node.cache_upkeep import TRIM_SECONDS, TRIMS_PER_EXPIRY
 from meshinfer.topology.card import ModelVersion
-from tests.caches.store_kit import KIND, conversation, put_chain
+from tests.prefix_cache.store_kit import KIND, conversation, put_chain
 
 
 async def test_blocks_survive_a_restart_until_they_are_too_old(autojump_clock: MockClock) -> None:
@@ -31,6 +31,6 @@ async def test_a_pull_on_any_node_deletes_the_blocks_of_the_old_weights(autojump
         puller, store = cluster.nodes[0], cluster.nodes[1].block_store
         for kind in (KIND, replace(KIND, model_digest="e" * 64)):
             put_chain(store, conversation(1), kind=kind)
-        puller.serving.this_node.update_card(versions=(ModelVersion(KIND.model_id, "e" * 16, "files", 1),))
+        puller.services.this_node.update_card(versions=(ModelVersion(KIND.model_id, "e" * 16, "files", 1),))
         await trio.sleep(2 * TRIM_SECONDS)
         assert store.models() == [(KIND.model_id, "e" * 64)]

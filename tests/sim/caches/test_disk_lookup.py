@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import trio
 
-from meshinfer.caches.blocks import KvBlock
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.virtual_seat import TimedStage
+from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.virtual_seat import TimedStage
-from meshinfer.testing.witness import SPEED
+from meshinfer.prefix_cache.blocks import KvBlock
 from tests import slow_except
 from tests.sim.caches.test_cache_moves import DENSE, PROMPT, RECURRENT, Mesh, running
 

@@ -11,12 +11,12 @@ import pytest
 import trio
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed, Step
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.seats.backups import BATTERY_SECONDS
-from meshinfer.serving.sessions.idle_prefill import IdlePrefill
+from meshinfer.seats.standbys import BATTERY_SECONDS
+from meshinfer.sessions.idle_prefill import IdlePrefill
 from meshinfer.system.hardware.power import Battery
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed, Step
 from meshinfer.wire.requests import Generated, GenerateRequest
 from tests.sim.caches.test_snapshots import hybrid_card
 from tests.sim.whole_agents import simulate
@@ -45,14 +45,14 @@ class Case:
         assert len(instance.placement.seats) == 2
         self.cluster.fabric.witness = lambda step: None if step.seat_index else self.steps.append(step)
         wish = IdlePrefill(answered, instance.placement.node_ids, lambda: replace(answered, prompt_ids=prefix))
-        self.origin.serving.sessions.idle_prefills.add(wish)
+        self.origin.services.sessions.idle_prefills.add(wish)
 
     async def begun(self) -> None:
         await self.cluster.until(lambda: len(self.steps) > 2)
 
     async def next_hit(self, origin: SimNode | None = None, **more: Any) -> int:
         request = replace(self.request((*PREFIX, 1, 2, 3)), **more)
-        async with (origin or self.origin).serving.sessions.generate(request) as events:
+        async with (origin or self.origin).services.sessions.generate(request) as events:
             return [each.cached_tokens async for each in events if isinstance(each, Generated)][0]  # noqa: RUF015
 
 
@@ -66,11 +66,11 @@ def test_the_next_turn_hits_and_the_prefill_is_no_request() -> None:
     async def scenario(case: Case) -> None:
         await case.respond()
         await case.begun()
-        assert case.origin.serving.sessions.count == 0
+        assert case.origin.services.sessions.count == 0
         await trio.sleep(60)
-        (sizes,) = case.origin.serving.this_node.own_card().request_sizes
+        (sizes,) = case.origin.services.this_node.own_card().request_sizes
         assert (sizes.requests, sizes.cached_tokens) == (1, 0)
-        assert not any(node.serving.is_working() for node in case.cluster.nodes)
+        assert not any(node.services.is_working() for node in case.cluster.nodes)
         assert await case.next_hit() == len(PREFIX)
 
     play(scenario)
@@ -110,7 +110,7 @@ def test_it_keeps_the_salt_and_stores_nothing_private() -> None:
         assert await case.next_hit(cache_salt="key", stores_cache=False) == len(PREFIX)
         assert await case.next_hit(stores_cache=False) == 0
         (instance,) = case.origin.instances()
-        await case.origin.serving.planner_client.delete(instance.instance_id)
+        await case.origin.services.planner_client.delete(instance.instance_id)
         await trio.sleep(10)
         assert await case.next_hit(cache_salt="key") == 0
 
@@ -120,17 +120,17 @@ def test_it_keeps_the_salt_and_stores_nothing_private() -> None:
 @pytest.mark.parametrize("reason", ["battery", "small pool", "unload", "clear"])
 def test_it_stays_off(reason: str) -> None:
     async def scenario(case: Case) -> None:
-        serving = case.origin.serving
+        services = case.origin.services
         if reason == "battery":
-            case.cluster.nodes[1].serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
+            case.cluster.nodes[1].services.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
             await trio.sleep(2 * BATTERY_SECONDS)
         await case.respond(PREFIX * 4 if reason == "small pool" else PREFIX)
         (before,) = case.origin.instances()
         if reason == "unload":
-            await serving.planner_client.delete(before.instance_id)
+            await services.planner_client.delete(before.instance_id)
         if reason == "clear":
-            assert serving.cache
-            await serving.cache.clear(before.placement.model_id, None)
+            assert services.cache
+            await services.cache.clear(before.placement.model_id, None)
         await trio.sleep(60)
         assert not case.steps
         assert [each.epoch for each in case.origin.instances()] == [before.epoch] * (reason != "unload")

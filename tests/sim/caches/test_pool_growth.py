@@ -12,12 +12,12 @@ import trio
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeRunner, FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeRunner, FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import simulate
@@ -60,7 +60,7 @@ def test_a_pool_grows_on_the_same_runners_and_then_on_more_nodes() -> None:
 def test_a_pool_does_not_grow_onto_a_node_that_the_user_left_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         chosen, origin = cluster.nodes
-        client = origin.serving.planner_client
+        client = origin.services.planner_client
         await client.load(Place(MODEL.model_id, SMALL_POOL, Constraints(exclude=(origin.node_id,)), is_fixed=True))
         assert await answers(cluster, origin, 1500, 3)
         assert await client.growth.usable_context(MODEL.model_id) < 4096
@@ -109,7 +109,7 @@ def test_a_pool_grows_so_that_a_short_question_runs_beside_a_long_prompt() -> No
             clients.start_soon(ask_at_length)
             await cluster.until(lambda: any(each.sessions for each in cluster.fabric.runners))
             assert await answers(cluster, node, 30, 3, workload)
-            assert node.serving.sessions.count == 1
+            assert node.services.sessions.count == 1
 
     simulate(cluster_of(replace(SPEED, step_seconds=1.0)), scenario, 1)
 
@@ -117,9 +117,9 @@ def test_a_pool_grows_so_that_a_short_question_runs_beside_a_long_prompt() -> No
 def test_the_usable_context_is_served_and_no_more() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
-        usable = await origin.serving.planner_client.growth.usable_context(MODEL.model_id)
+        usable = await origin.services.planner_client.growth.usable_context(MODEL.model_id)
         assert await answers(cluster, origin, 10, 1, Workload())
-        assert await origin.serving.planner_client.growth.usable_context(MODEL.model_id) == usable
+        assert await origin.services.planner_client.growth.usable_context(MODEL.model_id) == usable
         assert await answers(cluster, origin, usable - 3, 3, Workload())
         with pytest.raises(NoRoom):
             await answers(cluster, origin, usable + 1024, 3)
@@ -131,7 +131,7 @@ def test_the_usable_context_is_served_and_no_more() -> None:
 def test_an_answer_ends_where_memory_ends() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
-        usable = await node.serving.planner_client.growth.usable_context(MODEL.model_id)
+        usable = await node.services.planner_client.growth.usable_context(MODEL.model_id)
         await trio.sleep(0.01)  # a lone node has only just started
         prompt = (1,) * (usable - 5)
         request = cluster.request(prompt, 1000)

@@ -15,25 +15,25 @@ from trio.testing import MockClock
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import KIB
-from meshinfer.caches.blocks import BlockName, BlockNames
-from meshinfer.caches.limits import CacheLimits
+from meshinfer.extras.simulator.cluster import Cluster, SimNode, at_once
+from meshinfer.failover.replicas import exchange
+from meshinfer.failover.replicas.pulling import BlockPull
+from meshinfer.failover.replicas.replica import POLL_SECONDS, RELIST_SECONDS, Replica
+from meshinfer.failover.replicas.seat_pull import MOST_FAILURES, REST_SECONDS, SeatPull
 from meshinfer.models.transfer.blocks import pack
 from meshinfer.planning.failover.replicas import replica_node
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.caches import exchange
-from meshinfer.serving.caches.pulling import BlockPull
-from meshinfer.serving.caches.replica import POLL_SECONDS, RELIST_SECONDS, Replica
-from meshinfer.serving.caches.seat_pull import MOST_FAILURES, REST_SECONDS, SeatPull
-from meshinfer.testing.cluster import Cluster, SimNode, at_once
+from meshinfer.prefix_cache.blocks import BlockName, BlockNames
+from meshinfer.prefix_cache.limits import CacheLimits
 from meshinfer.topology.card import ReplicaReport
 from meshinfer.wire.blocks import BLOCK_CHUNK, LIST_BLOCKS, MAX_LISTED, Cursor
-from tests.serving.caches.blocks_kit import KIND, LAYERS, SCOPE, block, chain, holds, write
+from tests.failover.replicas.blocks_kit import KIND, LAYERS, SCOPE, block, chain, holds, write
 from tests.tools.damaged_blocks import damage_block
 
 
 def exchange_of(node: SimNode) -> exchange.BlockExchange:
-    assert node.serving.cache_sync is not None
-    return node.serving.cache_sync.exchange
+    assert node.services.cache_sync is not None
+    return node.services.cache_sync.exchange
 
 
 @asynccontextmanager
@@ -41,7 +41,7 @@ async def following() -> AsyncGenerator[tuple[Cluster, SimNode, SimNode, Replica
     """A source, and a node with a replica of its blocks."""
     async with Cluster(random.Random(1)).running(2) as cluster, trio.open_nursery() as nursery:
         source, backup = cluster.nodes
-        replica = Replica(backup.serving.this_node, exchange_of(backup), source.node_id, SCOPE)
+        replica = Replica(backup.services.this_node, exchange_of(backup), source.node_id, SCOPE)
         nursery.start_soon(replica.run)
         await cluster.until(lambda: replica.lag is not None)
         yield cluster, source, backup, replica
@@ -86,7 +86,7 @@ async def test_latest_conversation_comes_first_and_parents_before_children(autoj
             write(ben.block_store, names, range(3, 8))
             await trio.sleep(5)
         write(taker.block_store, new, range(1))
-        pull = await BlockPull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
+        pull = await BlockPull.begin(taker.services.this_node, exchange_of(taker), SCOPE)
         for node in (anna, ben):
             await pull.list_from(node.node_id, Cursor(), 0.0, 1.0)
         await pull.compare()
@@ -106,7 +106,7 @@ async def test_overlapping_blocks_count_once_in_the_lag(autojump_clock: MockCloc
         names = BlockNames([1] * 300)
         for end in (200, 280, 300):
             write(source.block_store, names.chain(end), SCOPE.layers)
-        pull = await BlockPull.begin(taker.serving.this_node, exchange_of(taker), SCOPE)
+        pull = await BlockPull.begin(taker.services.this_node, exchange_of(taker), SCOPE)
         await pull.list_from(source.node_id, Cursor(), 0.0, 1.0)
         await pull.compare()
         assert pull.behind_tokens == 300
@@ -194,7 +194,7 @@ async def test_copy_is_as_old_as_its_source_and_follows_its_uses(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     del autojump_clock
-    monkeypatch.setattr("meshinfer.serving.caches.replica.RELIST_SECONDS", RELIST_SECONDS / 10)
+    monkeypatch.setattr("meshinfer.failover.replicas.replica.RELIST_SECONDS", RELIST_SECONDS / 10)
     async with following() as (_, source, backup, _):
         (name,) = chain(1, 100)
 
@@ -237,8 +237,8 @@ async def test_damaged_block_is_never_stored(
 async def test_node_whose_cache_is_off_gets_no_replica(autojump_clock: MockClock) -> None:
     del autojump_clock
     async with following() as (cluster, source, backup, _):
-        assert backup.serving.cache is not None
-        await backup.serving.cache.switch_node(on=False)
+        assert backup.services.cache is not None
+        await backup.services.cache.switch_node(on=False)
         write(source.block_store, chain(1, 300))
         await trio.sleep(5)
         assert chunks(cluster, source) == 0
@@ -253,7 +253,7 @@ async def test_backups_are_not_computed_on_the_event_loop(
     def note(*_: object) -> None:
         in_threads.add(any(each.function == at_once.__name__ for each in inspect.stack(0)))
 
-    monkeypatch.setattr("meshinfer.serving.caches.sync.replica_node", note)
+    monkeypatch.setattr("meshinfer.failover.replicas.sync.replica_node", note)
     async with Cluster(random.Random(1)).running(3) as cluster:
         await cluster.ask(cluster.nodes[0], cluster.request([7], 1, workload=Workload(512, 1)))
         await cluster.until(lambda: bool(in_threads))
@@ -306,7 +306,7 @@ async def test_seat_keeps_a_source_that_fails_now_and_then(
 
         monkeypatch.setattr(exchange_of(taker), "fetch", unreliable)
         write(source.block_store, names := chain(1, 128 * 2 * MOST_FAILURES))
-        pull = SeatPull(taker.serving.this_node, exchange_of(taker), SCOPE, lambda: None, nursery)
+        pull = SeatPull(taker.services.this_node, exchange_of(taker), SCOPE, lambda: None, nursery)
         for _ in range(len(names) + 1):
             await pull.refresh().wait()
             await trio.sleep(REST_SECONDS + 1)

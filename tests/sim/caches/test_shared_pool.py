@@ -7,11 +7,11 @@ import logging
 import pytest
 
 from meshinfer.base.ids import SessionId
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.fake_channel import FakeChannel
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.engine import Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.fake_channel import FakeChannel
 from meshinfer.wire.records import OpenSession, Prefilled, Sampling, Token
 from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 

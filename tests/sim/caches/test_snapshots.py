@@ -11,12 +11,12 @@ import pytest
 import trio
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED
 from meshinfer.wire.records import PromptOutline
 from meshinfer.wire.requests import Generated
 from tests.sim.whole_agents import simulate
@@ -34,7 +34,7 @@ def hybrid_card(*arguments: Any, **options: Any) -> ModelCard:
 async def cached_tokens(cluster: Cluster, origin: SimNode, prompt: tuple[int, ...]) -> int:
     request = cluster.request(prompt, 6, workload=Workload(context_tokens=256, concurrency=2))
     request = replace(request, outline=PromptOutline(len(SYSTEM), len(prompt) - 2, (len(prompt) - 2,)))
-    async with origin.serving.sessions.generate(request) as events:
+    async with origin.services.sessions.generate(request) as events:
         tokens = [event async for event in events if isinstance(event, Generated)]
     assert tuple(token.token_id for token in tokens) == exact_answer(prompt, 7, 6)
     return tokens[0].cached_tokens

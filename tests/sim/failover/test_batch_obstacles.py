@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import trio
 
-from meshinfer.api.batches.worker import BatchWorker
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.serving.absences import LONGEST_DELAY_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks
-from meshinfer.testing.exact_embedder import embedder_card
-from meshinfer.testing.witness import run_repeatably
+from meshinfer.extras.batches.api.worker import BatchWorker
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.clocks import NodeClocks, later_clock, separate_clocks
+from meshinfer.extras.simulator.exact_embedder import embedder_card
+from meshinfer.extras.simulator.witness import run_repeatably
+from meshinfer.failover.absences import LONGEST_DELAY_SECONDS
 from tests.tools.product.laptops import EMBEDDER, MODELS, HouseholdLaptop, SimHousehold
 
 pytestmark = [pytest.mark.ci, pytest.mark.posix("simulated homes need POSIX permissions")]
@@ -91,10 +91,10 @@ def test_embeddings_wait_for_the_memory_of_other_programs() -> None:
     async def scenario(household: Household) -> None:
         laptop = household.laptops[0]
         for node in household.nodes:
-            node.serving.this_node.announce(memory_usable_bytes=MIB, memory_ceiling_bytes=LAPTOP_BYTES)
+            node.services.this_node.announce(memory_usable_bytes=MIB, memory_ceiling_bytes=LAPTOP_BYTES)
         path = await submit(laptop, EMBEDDINGS, model=EMBEDDER.model_id, input="cat")
         assert f"{EMBEDDER.model_id} needs memory that other programs use" in await awaited(laptop, path)
-        laptop.node.serving.this_node.announce(memory_usable_bytes=LAPTOP_BYTES)
+        laptop.node.services.this_node.announce(memory_usable_bytes=LAPTOP_BYTES)
         assert len((await result(laptop, path))["data"]) == 1
 
     play(scenario)
@@ -105,17 +105,17 @@ def test_a_long_row_gets_all_laptops_that_the_load_allows(option: str) -> None:
     async def scenario(household: Household) -> None:
         (laptop, other), model_id = household.laptops, MODELS[0].model_id
         options = {"nodes": [laptop.name, other.name]} if option == "nodes" else {"objective": "throughput"}
-        other.node.serving.this_node.announce(memory_usable_bytes=MIB)
+        other.node.services.this_node.announce(memory_usable_bytes=MIB)
         await trio.sleep(1)
         loaded = await laptop.call("POST", "/instance", {"model_id": model_id, **options})
         assert len(loaded.json["seats"]) == 1
-        other.node.serving.this_node.announce(memory_usable_bytes=LAPTOP_BYTES)
+        other.node.services.this_node.announce(memory_usable_bytes=LAPTOP_BYTES)
         await trio.sleep(1)
         path = await submit(laptop, COMPLETIONS, model=model_id, prompt=[5] * 770, max_tokens=2)
         assert (await result(laptop, path))["usage"]["completion_tokens"] == 2
         await trio.sleep(90)
         assert [len(each.placement.seats) for each in laptop.node.instances()] == [2]
-        assert not laptop.node.serving.chosen_returns.reports()
+        assert not laptop.node.services.chosen_returns.reports()
 
     play(scenario)
 
@@ -133,14 +133,14 @@ def test_a_row_names_the_load_that_leaves_it_no_room() -> None:
 
 
 def test_a_response_that_an_absence_cuts_short_is_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshinfer.api.batches.job._CUT_FACTOR", 0.1)
-    monkeypatch.setattr("meshinfer.serving.placement.pool_growth.LONGEST_DELAY_SECONDS", 0)
+    monkeypatch.setattr("meshinfer.extras.batches.api.job._CUT_FACTOR", 0.1)
+    monkeypatch.setattr("meshinfer.placement.moves.pool_growth.LONGEST_DELAY_SECONDS", 0)
 
     async def scenario(household: Household) -> None:
         (laptop, away), model_id = household.laptops, MODELS[0].model_id
         household.crash(away)
         await trio.sleep(20)
-        tokens = await laptop.node.serving.planner_client.growth.usable_context(model_id)
+        tokens = await laptop.node.services.planner_client.growth.usable_context(model_id)
         path = await submit(laptop, COMPLETIONS, model=model_id, prompt=[65] * (tokens - 3), max_tokens=6, seed=1)
         assert away.name in await awaited(laptop, path)
         assert household.last_step_at, "the row has run up to the shorter context"
@@ -158,7 +158,7 @@ def test_a_chat_loses_no_turn_to_an_absence() -> None:
         before = (await laptop.call("POST", "/api/chat", body)).json
         household.crash(away)
         await trio.sleep(LONGEST_DELAY_SECONDS + 20)
-        assert await laptop.node.serving.planner_client.growth.usable_context(model_id) < before["prompt_eval_count"]
+        assert await laptop.node.services.planner_client.growth.usable_context(model_id) < before["prompt_eval_count"]
         for path, more in (("/api/chat", {}), ("/v1/chat/completions", {"options": None, "truncation": "auto"})):
             refused = await laptop.call("POST", path, body | more)
             assert (refused.status, f"bring {away.name} back" in str(refused.json)) == (400, True)
@@ -182,7 +182,7 @@ def test_a_new_origin_waits_for_the_model_of_a_later_row(monkeypatch: pytest.Mon
             absence.setattr(BatchWorker, "_send", not_found)
             path = await submit(origin, COMPLETIONS, {}, model=MODELS[2].model_id, prompt="cat", max_tokens=1)
             await trio.sleep(5)
-            absence.setattr("meshinfer.api.batches.worker.known_model", unknown)
+            absence.setattr("meshinfer.extras.batches.api.worker.known_model", unknown)
             household.crash(origin)
             await trio.sleep(60)
             assert await awaited(other, path) == "no node has it"
@@ -194,7 +194,7 @@ def test_a_new_origin_waits_for_the_model_of_a_later_row(monkeypatch: pytest.Mon
 def test_stop_and_rm_name_a_preempted_response() -> None:
     async def scenario(household: Household) -> None:
         (laptop, other), model_id = household.laptops, MODELS[0].model_id
-        other.node.serving.this_node.announce(memory_usable_bytes=MIB)
+        other.node.services.this_node.announce(memory_usable_bytes=MIB)
         body = {"prompt": "cat", "max_tokens": 100, "ignore_eos": True}
         async with trio.open_nursery() as nursery:
             for more in ({"model": model_id, "service_tier": "flex"}, {"model": MODELS[1].model_id}):

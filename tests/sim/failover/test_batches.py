@@ -14,16 +14,16 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshinfer.api.batches import job
-from meshinfer.api.batches.job import BatchHead, BatchJob, lines_in
-from meshinfer.api.batches.objects import BATCH, LIFE_SECONDS, BatchObject, batch_object
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
-from meshinfer.serving.detached.database import DIRECTORY
-from meshinfer.serving.detached.journal import value_of
-from meshinfer.serving.detached.requests import JournalWriter
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
+from meshinfer.extras.batches.api import job
+from meshinfer.extras.batches.api.job import BatchHead, BatchJob, lines_in
+from meshinfer.extras.batches.api.objects import BATCH, LIFE_SECONDS, BatchObject, batch_object
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.jobs.database import DIRECTORY
+from meshinfer.jobs.journal import value_of
+from meshinfer.jobs.requests import JournalWriter
 from meshinfer.wire.detached import RequestHeader, SummariesRequest
 from tests import slow_except
 
@@ -44,7 +44,7 @@ class TokenBatches:
         return True
 
     async def resume(self, writer: JournalWriter) -> None:
-        job = BatchJob(self.node.serving.batches, writer, self._send, lambda _: "", lambda _: False, lambda _: True)
+        job = BatchJob(self.node.services.batches, writer, self._send, lambda _: "", lambda _: False, lambda _: True)
         await job.run()
 
     async def _send(self, batch: RequestHeader, request_id: str, path: str, body: bytes) -> tuple[int, bytes]:
@@ -61,22 +61,22 @@ def prompt_of(number: int) -> tuple[int, ...]:
 
 def equip(cluster: Cluster, *nodes: SimNode) -> None:
     for node in nodes:
-        node.serving.batches.use(TokenBatches(cluster, node))
+        node.services.batches.use(TokenBatches(cluster, node))
 
 
 async def start(node: SimNode, count: int) -> None:
     lines = ({"custom_id": str(each), "body": {"prompt": prompt_of(each)}} for each in range(count))
     content = value_of("\n".join(map(json.dumps, lines)).encode())
     head = msgspec.msgpack.encode(BatchHead("/v1/completions", "file", int(time.time())))
-    copy = node.serving.batches.start(HEADER, {"input": [content]}, None, is_copied=True, event=head)
-    await node.serving.batches.until_copied(copy, 60)
+    copy = node.services.batches.start(HEADER, {"input": [content]}, None, is_copied=True, event=head)
+    await node.services.batches.until_copied(copy, 60)
 
 
 async def when_done(node: SimNode, count: int, status: str = "in_progress") -> BatchObject:
     with trio.fail_after(24 * 3600):
         while True:
             with suppress(PeerLost):
-                (summary,) = await node.serving.batches.summaries(SummariesRequest("", HEADER.request_id))
+                (summary,) = await node.services.batches.summaries(SummariesRequest("", HEADER.request_id))
                 batch = batch_object(summary)
                 assert (batch["errors"], batch["request_counts"]["failed"]) == (None, 0)
                 if batch["request_counts"]["completed"] >= count and batch["status"] in (status, "completed"):
@@ -98,7 +98,7 @@ async def test_each_request_has_one_result_after_losses_and_a_full_restart(count
         await cluster.settle()
 
         await when_done(cluster.nodes[1], 4 * count // 10)
-        (origin,) = (node for node in cluster.live() if any(each.is_origin for each in node.serving.batches.store))
+        (origin,) = (node for node in cluster.live() if any(each.is_origin for each in node.services.batches.store))
         cluster.stop(origin)
         await when_done(next(node for node in cluster.live() if node is not origin), 5 * count // 10)
         cluster.resume(origin)
@@ -112,7 +112,7 @@ async def test_each_request_has_one_result_after_losses_and_a_full_restart(count
 
         reader = cluster.live()[0]
         await when_done(reader, count, "completed")
-        requests = reader.serving.batches
+        requests = reader.services.batches
         copy = await requests.find(HEADER.request_id, "")
         await requests.until(copy, lambda: copy.journal.is_ended, 60)
         output = tuple(part for name, values in copy.journal.values.items() if name != "input" for part in values[0])
@@ -137,7 +137,7 @@ async def test_an_expired_batch_keeps_its_results_when_its_first_laptop_returns(
         equip(cluster, returned := await cluster.restart(first))
         await trio.sleep(60)
         for node in (returned, other):
-            (summary,) = await node.serving.batches.summaries(SummariesRequest("", HEADER.request_id))
+            (summary,) = await node.services.batches.summaries(SummariesRequest("", HEADER.request_id))
             batch = batch_object(summary)
             assert (batch["status"], batch["request_counts"]["completed"] >= 80) == ("expired", True)
 
@@ -153,14 +153,14 @@ async def test_a_batch_goes_on_without_the_cache_and_its_deletion_reaches_all_di
         equip(cluster, *cluster.nodes)
         await start(first, 100)
         await when_done(other, 10)
-        await other.serving.cache.switch_mesh(on=False)
+        await other.services.cache.switch_mesh(on=False)
         with pytest.raises(Refused, match="cache is off"):
-            first.serving.batches.require_storing()
+            first.services.batches.require_storing()
         cluster.kill(first)
         await when_done(other, 100, "completed")
         equip(cluster, first := await cluster.restart(first))
-        await cluster.until(lambda: first.serving.batches.store.get(HEADER.request_id).journal.has_result, 60)
+        await cluster.until(lambda: first.services.batches.store.get(HEADER.request_id).journal.has_result, 60)
         await trio.sleep(1)
         assert disks_with_results(cluster) == 2
-        await first.serving.batches.delete_all([HEADER])
+        await first.services.batches.delete_all([HEADER])
         await cluster.until(lambda: disks_with_results(cluster) == 0)

@@ -16,11 +16,11 @@ import trio
 import trio.testing
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.serving.placement.repairs import REPAIR_SECONDS
-from meshinfer.testing import exact_engine
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations
-from meshinfer.testing.witness import NODE_BYTES, SPEED, read_node
+from meshinfer.extras.simulator import exact_engine
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED, read_node
+from meshinfer.failover.repairs import REPAIR_SECONDS
 from meshinfer.topology.placement import Placement, Seat
 from tests import slow_except
 from tests.tools.chaos import (

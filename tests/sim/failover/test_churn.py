@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from meshinfer.testing import churn
+from meshinfer.extras.simulator import churn
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.errors import NotFound
-from meshinfer.serving.detached.journal import Diverged, bytes_of, value_of
-from meshinfer.serving.detached.store import RequestCopy
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.jobs.journal import Diverged, bytes_of, value_of
+from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import COPY, RequestHeader
 from tests.sim.failover.test_waiting import load
 from tests.tools.detached_chaos import PROMPT, SEED, ChaosRun, mesh, requests_of, start, tokens_in
@@ -147,8 +147,8 @@ async def test_clearing_and_switching_off_the_cache_keep_the_responses(autojump_
         keep(origin)
         copy = start(origin, cluster.request(PROMPT, 100, SEED, 0))
         await read(origin, copy.request_id, events, 10)
-        await origin.serving.cache.clear(cluster.model.model_id, None)
-        await origin.serving.cache.switch_mesh(on=False)
+        await origin.services.cache.clear(cluster.model.model_id, None)
+        await origin.services.cache.switch_mesh(on=False)
         keep(origin, replace(STORED, request_id="cd" * 16))
         await read(origin, copy.request_id, events)
         assert tokens_in(events) == exact_answer(PROMPT, SEED, 100)
@@ -167,7 +167,7 @@ async def test_deleting_a_running_response_stops_it_and_its_readers(autojump_clo
                 async for _ in requests_of(cluster.nodes[0]).read(copy, 0):
                     pass
         await cluster.until(
-            lambda: not holders(cluster, copy.request_id) and not cluster.nodes[0].serving.sessions.count
+            lambda: not holders(cluster, copy.request_id) and not cluster.nodes[0].services.sessions.count
         )
         assert copy.events < 100
 
@@ -175,7 +175,7 @@ async def test_deleting_a_running_response_stops_it_and_its_readers(autojump_clo
 async def test_a_node_with_its_cache_off_holds_only_what_its_clients_read(autojump_clock: MockClock):
     async with mesh(1, 2) as cluster:
         origin, other = cluster.nodes
-        await other.serving.cache.switch_node(on=False)
+        await other.services.cache.switch_node(on=False)
         keep(origin)
         await trio.sleep(10)
         assert holders(cluster) == [origin]

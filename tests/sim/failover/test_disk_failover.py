@@ -14,13 +14,13 @@ from trio.testing import MockClock
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, with_experts
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.failover.absences import STAY_SECONDS, NodeAway
+from meshinfer.failover.losses import losses_now
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.absences import STAY_SECONDS, NodeAway
-from meshinfer.serving.placement.losses import losses_now
-from meshinfer.testing.cards import model_card, with_experts
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import HeldPart, NodeCard
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.messages import Place
@@ -73,18 +73,18 @@ async def test_a_response_goes_on_from_the_disk_and_returns(
 ) -> None:
     async with room(model=MIXTURE, speed=replace(SPEED, step_seconds=1.5)) as cluster:  # it outlasts the return
         other, split = cluster.nodes[1], placement(cluster)
-        assert other.serving.pausing is not None
+        assert other.services.pausing is not None
         await cluster.ask(cluster.nodes[0], cluster.request(PROMPT, 1))
         async with responding(cluster, 120) as response:
             if how == "pause":
-                await other.serving.pausing.pause(1000)
+                await other.services.pausing.pause(1000)
             else:
                 (cluster.stop if how == "lid" else cluster.kill)(other)
             await cluster.until(lambda: is_on_disk(cluster), switch_seconds)
             count = len(response.tokens)
             await cluster.until(lambda: len(response.tokens) > count + 2)
             if how == "pause":
-                await other.serving.pausing.resume()
+                await other.services.pausing.resume()
             elif how == "lid":
                 cluster.resume(other)
             else:
@@ -123,7 +123,7 @@ async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockCl
         await ask(cluster)
         split = placement(cluster)
         if case == "unloaded":
-            await own.serving.planner_client.delete(own.instances()[0].instance_id)
+            await own.services.planner_client.delete(own.instances()[0].instance_id)
         cluster.kill(other)
         await trio.sleep(700 if case == "next day" else 40)
         if case == "restarted":
@@ -131,18 +131,18 @@ async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockCl
             cluster.nodes[0] = own = await cluster.restart(own)
             await trio.sleep(1)
         if case == "unloaded":
-            await own.serving.planner_client.load(Place(MIXTURE.model_id, WORKLOAD, Constraints()))
+            await own.services.planner_client.load(Place(MIXTURE.model_id, WORKLOAD, Constraints()))
         await ask(cluster)
         assert is_on_disk(cluster)
         await cluster.restart(other)
         await cluster.until(lambda: is_split(cluster, split), RETURN_SECONDS)
-        assert own.serving.planner.last_placements.of(MIXTURE.model_id) == split
+        assert own.services.planner.last_placements.of(MIXTURE.model_id) == split
 
 
 async def test_a_conversation_grows_on_the_disk_and_in_the_split_afterwards(autojump_clock: MockClock) -> None:
     model = with_experts(model_card((8 * MIB,) * 8, kv_elements_per_token=64))
     async with room(model=model) as cluster:
-        split, usable_context = placement(cluster), cluster.nodes[0].serving.planner_client.growth.usable_context
+        split, usable_context = placement(cluster), cluster.nodes[0].services.planner_client.growth.usable_context
         before = await usable_context(model.model_id)
         cluster.stop(cluster.nodes[1])
         await ask(cluster)
@@ -190,7 +190,7 @@ async def test_a_flapping_node_causes_few_loads(autojump_clock: MockClock, away:
 async def test_with_three_nodes_the_one_with_the_files_keeps_the_replica_and_takes_over(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshinfer.serving.seats.backups.REPAIRABLE_SECONDS", 10.0)
+    monkeypatch.setattr("meshinfer.seats.standbys.REPAIRABLE_SECONDS", 10.0)
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE, memory_bytes=30 * MIB).running(3) as cluster:
         own, middle, last = cluster.nodes
         layers = ((own.node_id, 3), (middle.node_id, 2), (last.node_id, 3))
@@ -198,11 +198,11 @@ async def test_with_three_nodes_the_one_with_the_files_keeps_the_replica_and_tak
         split = placement(cluster)
         for node, seat in ((middle, split.seats[1]), (last, split.seats[2])):
             part = HeldPart(MIXTURE.model_id, MIXTURE.digest, ((seat.start, seat.end),), 1, 1)
-            node.serving.this_node.update_card(models=(), parts=(part,))
+            node.services.this_node.update_card(models=(), parts=(part,))
         await trio.sleep(30)
-        backups = own.serving.this_node.own_card().backups
+        backups = own.services.this_node.own_card().backups
         assert {each.seat for each in backups if not each.is_futile} == {*split.seats[1:]}
-        before = set(middle.serving.seats.runners.pids().values())
+        before = set(middle.services.seats.runners.pids().values())
         cluster.kill(last)
         await ask(cluster)
         assert [seat.node_id for seat in placement(cluster).seats] == [own.node_id, middle.node_id, own.node_id]
@@ -213,7 +213,7 @@ async def load_in_order(cluster: Cluster, layers: tuple[tuple[NodeId, int], ...]
     ends = list(accumulate(count for _, count in layers))
     seats = tuple(Seat(node_id, end - count, end) for (node_id, count), end in zip(layers, ends, strict=True))
     wanted = Placement(MIXTURE.model_id, MIXTURE.digest, 8, "pipeline", DIRECT, 256, 1, seats)
-    await cluster.nodes[0].serving.planner_client.load(Place(MIXTURE.model_id, WORKLOAD, Constraints(), wanted))
+    await cluster.nodes[0].services.planner_client.load(Place(MIXTURE.model_id, WORKLOAD, Constraints(), wanted))
     await cluster.until(lambda: is_split(cluster, wanted))
 
 
@@ -241,14 +241,14 @@ async def test_a_model_that_cannot_go_on_waits_as_was_announced(
 ) -> None:
     async with room(**{"model": MIXTURE, **options}) as cluster:
         own, other = cluster.nodes
-        found = await losses_now(own.serving.this_node)
+        found = await losses_now(own.services.this_node)
         (lost,) = next(each for each in found.of_nodes if each.node_id == other.node_id).instances
         assert lost.not_from_disk.startswith(why)
         before = runners(cluster)
         async with responding(cluster) as response:
             disconnect(cluster, other)
             await trio.sleep(150)
-            (report,) = own.serving.planner_client.interruptions.all()
+            (report,) = own.services.planner_client.interruptions.all()
             for each in (report, response.reports[0]):
                 assert f"cannot go on from disk because {why}" in each.text
             with pytest.raises(NodeAway):
@@ -260,7 +260,7 @@ async def test_a_model_that_cannot_go_on_waits_as_was_announced(
 async def test_the_failover_is_announced_beforehand(autojump_clock: MockClock) -> None:
     async with room(model=MIXTURE) as cluster:
         await trio.sleep(10)
-        found = await losses_now(cluster.nodes[0].serving.this_node)
+        found = await losses_now(cluster.nodes[0].services.this_node)
         assert not found.of_nodes
         for each in found.failovers:
             assert each.from_disk is not None
@@ -275,7 +275,7 @@ async def test_a_user_can_load_a_model_with_experts_on_the_disk(autojump_clock: 
 
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE, equip=equip).running(2) as cluster:
         wish = Place(MIXTURE.model_id, Workload(256, 1), Constraints(disk_experts="last"))
-        await cluster.nodes[0].serving.planner_client.load(wish)
+        await cluster.nodes[0].services.planner_client.load(wish)
         await ask(cluster)
         chosen = placement(cluster)
         assert (chosen.allows_disk_experts, chosen.stands_in_for) == (True, None)

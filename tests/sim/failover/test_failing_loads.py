@@ -12,22 +12,22 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshinfer.api.serving_backend import ServingBackend
+from meshinfer.agent.backend import ServingBackend
 from meshinfer.base.errors import CorruptModel, MeshinferError
 from meshinfer.base.ids import NodeId, instance_id_for
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.failover.repairs import MOST_FAILED_REPAIRS
 from meshinfer.models.engine_crashes import START_TRIES
+from meshinfer.node.instances import Instance
+from meshinfer.node.logs.wording import is_for_people
+from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.logs.wording import is_for_people
-from meshinfer.serving.placement.repairs import MOST_FAILED_REPAIRS
-from meshinfer.serving.sessions.attempts import PLACING_TRIES
-from meshinfer.serving.sessions.loading import Load
-from meshinfer.serving.this_node import ThisNode
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.sessions.attempts import PLACING_TRIES
+from meshinfer.sessions.loading import Load
 from meshinfer.wire.messages import Place
 from meshinfer.wire.runner_control import RunnerFailed
 from tests.sim.whole_agents import SMALL_MODEL, simulate
@@ -124,8 +124,8 @@ def test_a_crashing_load_ends_with_its_request(nodes: int, failure: RunnerFailed
 def test_a_larger_laptop_that_cannot_run_the_model_leaves_it_a_smaller_pool(flaw: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         small, large = cluster.nodes
-        small.serving.this_node.announce(memory_usable_bytes=100 * MIB)
-        large.serving.this_node.announce(models=(), disk_free_bytes=0 if flaw == "full disk" else None)
+        small.services.this_node.announce(memory_usable_bytes=100 * MIB)
+        large.services.this_node.announce(models=(), disk_free_bytes=0 if flaw == "full disk" else None)
         if flaw == "firewall":
             cluster.network.block_channels([small.node_id], [large.node_id])
         else:
@@ -141,11 +141,11 @@ def test_a_larger_laptop_that_cannot_run_the_model_leaves_it_a_smaller_pool(flaw
 
 
 def test_repairs_end_although_the_planner_misses_every_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshinfer.serving.placement.failed_runners.FailedRunners.learn", lambda *_: None)
+    monkeypatch.setattr("meshinfer.failover.failed_runners.FailedRunners.learn", lambda *_: None)
 
     async def scenario(cluster: Cluster) -> None:
         loads = fail_loads(cluster, KILLED, cluster.nodes[1].node_id)
-        await cluster.nodes[0].serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        await cluster.nodes[0].services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         await trio.sleep(QUIET_SECONDS)
         assert loads.total() == 1 + MOST_FAILED_REPAIRS
 
@@ -157,12 +157,12 @@ def test_a_remembered_load_does_not_follow_each_change_of_free_memory(failure: R
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         loads = fail_loads(cluster, failure)
-        await node.serving.planner_client.loads.remember(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        await node.services.planner_client.loads.remember(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         for step in range(12):
-            before = loads.total(), node.serving.seats.next_epoch(instance_id_for(cluster.model.model_id))
-            node.serving.this_node.announce(memory_usable_bytes=(2048 + 512 * (step % 2)) * MIB)
+            before = loads.total(), node.services.seats.next_epoch(instance_id_for(cluster.model.model_id))
+            node.services.this_node.announce(memory_usable_bytes=(2048 + 512 * (step % 2)) * MIB)
             await trio.sleep(20)
-        assert (loads.total(), node.serving.seats.next_epoch(instance_id_for(cluster.model.model_id))) == before
+        assert (loads.total(), node.services.seats.next_epoch(instance_id_for(cluster.model.model_id))) == before
         assert 1 <= loads.total() <= (1 if failure == REFUSED else 4)
 
     simulate(mesh(), scenario, 1)
@@ -202,7 +202,7 @@ def test_a_request_outlasts_crashes_at_the_start_of_cuda() -> None:
 async def load(cluster: Cluster, place: Place | None = None) -> Instance:
     """What `meshinfer load` asks for."""
     await trio.sleep(0.1)
-    backend = ServingBackend(cluster.nodes[0].serving, trio.Path)
+    backend = ServingBackend(cluster.nodes[0].services, trio.Path)
     asked = Load(place or Place(cluster.model.model_id, WORKLOAD, Constraints()), backend.place)
     await backend.load(asked)
     assert asked.instance is not None
@@ -216,7 +216,7 @@ def test_a_load_outlasts_what_a_request_outlasts(hiccup: str, is_chosen: bool) -
         first, second = cluster.nodes
         place = Place(cluster.model.model_id, WORKLOAD, Constraints())
         if is_chosen:
-            preview = await first.serving.planner_client.eviction.preview(place)
+            preview = await first.services.planner_client.eviction.preview(place)
             place = replace(place, placement=preview.plans[0].placement, is_fixed=True)
         kills = iter([KILLED] * (hiccup == "runner"))
         cluster.fabric.load_failure = lambda node: next(kills, None) if node == second.node_id else None
@@ -263,7 +263,7 @@ def test_an_unload_ends_a_load() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def unload() -> None:
             await trio.sleep(3)
-            await cluster.nodes[1].serving.planner_client.delete(instance_id_for(cluster.model.model_id))
+            await cluster.nodes[1].services.planner_client.delete(instance_id_for(cluster.model.model_id))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(unload)
@@ -287,7 +287,7 @@ def test_one_crash_ends_no_load_although_earlier_loads_had_one_too(
                 next(kills, None) if node == second.node_id else None
             )
             await wait(cluster)
-            await first.serving.planner_client.delete(first.instances()[0].instance_id)
+            await first.services.planner_client.delete(first.instances()[0].instance_id)
             await trio.sleep(3)
 
     simulate(mesh(is_split=True), scenario, 2)

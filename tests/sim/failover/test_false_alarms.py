@@ -13,12 +13,12 @@ from trio.testing import MockClock
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.serving.absences import STALL_SECONDS, NodeAway
-from meshinfer.serving.election import elect
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_embedder import embedder_card, exact_vectors
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_embedder import embedder_card, exact_vectors
+from meshinfer.failover.absences import STALL_SECONDS, NodeAway
+from meshinfer.node.election import elect
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.embeddings import EmbedderInput
@@ -100,7 +100,7 @@ async def test_embeddings_outwait_a_stall_of_the_only_node_with_the_files(
     embedder, inputs = embedder_card(), [EmbedderInput((1, 2, 3))]
     async with room(on=[1], model=SMALL_MODEL, others=[embedder], equip=equip) as cluster, second_stall(cluster):
         origin = cluster.nodes[0]
-        cards = origin.serving.this_node.model_cards
+        cards = origin.services.this_node.model_cards
         monkeypatch.setattr(cards, "_local", lambda _: None)
         monkeypatch.setattr(cards, "_topology", lambda: origin.mesh.topology().without({origin.node_id}))
         await cluster.until(lambda: not cards.holders(embedder.model_id))
@@ -117,7 +117,7 @@ async def test_reading_files_outwaits_a_stall_of_their_node(autojump_clock: Mock
             )
 
         cluster.network.disconnect(own.node_id, other.node_id)
-        info = await own.serving.planner_client.node_waits.briefly(cluster.model.model_id, read)
+        info = await own.services.planner_client.node_waits.briefly(cluster.model.model_id, read)
         assert info.card == cluster.model
 
 

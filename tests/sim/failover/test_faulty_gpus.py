@@ -16,11 +16,11 @@ from trio.testing import MockClock
 from meshinfer.base.errors import MeshinferError, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.serving.machine import layer_checks
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.machine import layer_checks
 from meshinfer.wire.requests import GenerationFailed
 from tests.tools.sim_gpu import FAULT, SimGpu
 
@@ -65,12 +65,12 @@ class Household:
     async def unload(self) -> None:
         node = self.cluster.live()[-1]
         for instance in node.instances():
-            await node.serving.planner.delete(instance)
+            await node.services.planner.delete(instance)
         await trio.sleep(1)
 
 
 def faults(node: SimNode) -> list[str]:
-    return [each.model_digest for each in node.serving.this_node.own_card().model_faults]
+    return [each.model_digest for each in node.services.this_node.own_card().model_faults]
 
 
 def trust(home: Household, node: SimNode) -> None:
@@ -132,7 +132,7 @@ async def test_a_fault_costs_only_that_model_on_that_gpu(autojump_clock: MockClo
         await home.ask()
         assert node not in home.holders()
         assert faults(node) == [MODEL.digest]
-        assert FAULT in node.serving.this_node.own_card().model_faults[0].what
+        assert FAULT in node.services.this_node.own_card().model_faults[0].what
         home.gpu(node).is_faulty = False
         for other in home.holders():
             home.cluster.kill(other)
@@ -163,7 +163,7 @@ async def test_a_verdict_ends_the_responses_that_the_gpu_has_computed(autojump_c
         await home.ask()
         node, (instance,) = home.holders()[0], home.cluster.nodes[0].instances()
         home.gpu(node).is_faulty, home.gpu(node).seconds = True, 1.0
-        nursery.start_soon(node.serving.layer_checks.self_test, instance.instance_id, node.node_id)
+        nursery.start_soon(node.services.layer_checks.self_test, instance.instance_id, node.node_id)
         with pytest.raises(GenerationFailed, match=f"GPU of {node.name} has computed a part of this response"):
             await home.ask(200)
         await home.ask()
@@ -193,21 +193,21 @@ async def test_a_failover_does_not_wait_and_the_later_check_moves_the_layers_and
         (taker,) = (node for node in home.holders() if node is not kept)
         assert (home.checks(), faults(taker)) == (2, [])
         (sound,) = (node for node in home.cluster.live() if node not in {kept, taker})
-        home.gpu(sound).is_faulty, rules = False, kept.serving.this_node.own_card().cache_rules
+        home.gpu(sound).is_faulty, rules = False, kept.services.this_node.own_card().cache_rules
         await home.cluster.until(lambda: faults(taker) == [MODEL.digest], 2 * CHECK_SECONDS)
         await home.ask()
         assert {*home.holders()} == {kept, sound}
-        assert kept.serving.this_node.own_card().cache_rules != rules
+        assert kept.services.this_node.own_card().cache_rules != rules
 
 
 async def test_a_standby_that_fails_its_check_clears_no_cache(autojump_clock: MockClock):
     async with household(3, standby=True) as home:
         await home.ask()
         (spare,) = (node for node in home.cluster.nodes if node not in home.holders())
-        home.gpu(spare).is_faulty, rules = True, spare.serving.this_node.own_card().cache_rules
+        home.gpu(spare).is_faulty, rules = True, spare.services.this_node.own_card().cache_rules
         await home.cluster.until(lambda: faults(spare) == [MODEL.digest], 120)
         await home.ask()
-        assert spare.serving.this_node.own_card().cache_rules == rules
+        assert spare.services.this_node.own_card().cache_rules == rules
 
 
 async def test_a_check_that_cannot_run_is_no_verdict_and_delays_only_one_load(autojump_clock: MockClock):

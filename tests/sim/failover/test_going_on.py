@@ -11,16 +11,16 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, with_mesh
+from meshinfer.extras.simulator.engine import FakeRunner
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.fake_channel import FakeChannel
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.placement.instance_choice import Begun
+from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.instance_choice import Begun
-from meshinfer.serving.placement.planner_client import PlannerClient
-from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, with_mesh
-from meshinfer.testing.engine import FakeRunner
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.fake_channel import FakeChannel
-from meshinfer.testing.witness import SPEED
+from meshinfer.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement
@@ -92,12 +92,12 @@ def test_answer_continues_with_the_weights_that_began_it() -> None:
             return replace(card, placements=tuple(map(version, card.placements)), seats=seats)
 
         def topology() -> Topology:
-            now = origin.serving.this_node.mesh.topology()
+            now = origin.services.this_node.mesh.topology()
             return Topology.of(
                 (of_another_version(card) if card.node_id == its_node else card for card in now.nodes), now.links
             )
 
-        placer = PlannerClient(with_mesh(origin.serving.this_node, topology=topology), origin.serving.planner)
+        placer = PlannerClient(with_mesh(origin.services.this_node, topology=topology), origin.services.planner)
 
         async def nodes_for(digest: str) -> tuple[NodeId, ...]:
             found = await placer.ready_instance(
@@ -121,7 +121,7 @@ def test_repair_reserves_fewer_sessions_if_memory_is_short(concurrency: int) -> 
 
     async def scenario(cluster: Cluster) -> None:
         first = cluster.nodes[0]
-        await first.serving.planner_client.place(Place(HEAVY.model_id, Workload(256, concurrency), Constraints()))
+        await first.services.planner_client.place(Place(HEAVY.model_id, Workload(256, concurrency), Constraints()))
         await cluster.until(lambda: [i.state for i in first.instances()] == ["ready"])
         seats = first.instances()[0].placement.node_ids
         origin = next(node for node in cluster.nodes if node.node_id not in seats)
@@ -187,7 +187,7 @@ def test_repair_reserves_no_more_sessions_than_the_broken_instance_had() -> None
         for runner in cluster.fabric.runners_of(holder.node_id):
             runner.die("killed by SIGKILL")
         await cluster.until(lambda: [i.state for i in origin.instances()] == ["broken"])
-        found = await origin.serving.planner_client.ready_instance(
+        found = await origin.services.planner_client.ready_instance(
             SMALL_MODEL.model_id, Workload(128, 4), lambda _: None
         )
         assert found.placement.concurrency == 1

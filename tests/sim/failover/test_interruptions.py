@@ -10,11 +10,11 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card, with_experts
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.failover.absences import LONGEST_DELAY_SECONDS, STAY_SECONDS, NodeAway
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.absences import LONGEST_DELAY_SECONDS, STAY_SECONDS, NodeAway
-from meshinfer.testing.cards import model_card, with_experts
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.witness import SPEED
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, Waiting
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.ci
 
 
 def reports(cluster: Cluster) -> list[Interruption]:
-    return cluster.nodes[0].serving.planner_client.interruptions.all()
+    return cluster.nodes[0].services.planner_client.interruptions.all()
 
 
 def steps(cluster: Cluster) -> list[tuple[str, ...]]:
@@ -40,16 +40,16 @@ def steps(cluster: Cluster) -> list[tuple[str, ...]]:
 
 
 async def usable_context(cluster: Cluster) -> int:
-    return await cluster.nodes[0].serving.planner_client.growth.usable_context(cluster.model.model_id)
+    return await cluster.nodes[0].services.planner_client.growth.usable_context(cluster.model.model_id)
 
 
 async def take_away(cluster: Cluster, how: str) -> None:
     other = cluster.nodes[1]
-    assert other.serving.pausing is not None
+    assert other.services.pausing is not None
     if how == "paused":
-        await other.serving.pausing.pause(1000)
+        await other.services.pausing.pause(1000)
     elif how == "left":
-        await other.serving.leave("node left")
+        await other.services.leave("node left")
         await other.mesh.leave()
         cluster.kill(other)
     else:
@@ -59,7 +59,7 @@ async def take_away(cluster: Cluster, how: str) -> None:
 async def test_each_step_is_announced_with_its_time(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "meshinfer.serving.placement.interruptions")
+    caplog.set_level(logging.INFO, "meshinfer.failover.interruptions")
     async with room(model=MIXTURE) as cluster:
         async with responding(cluster) as response:
             cluster.stop(cluster.nodes[1])
@@ -95,7 +95,11 @@ async def test_the_report_says_how_the_node_went(
         await ask(cluster)
         assert steps(cluster) == [("on_disk", state)]
         assert text in reports(cluster)[0].text
-    warnings = [each.getMessage() for each in caplog.records if each.name.startswith("meshinfer.serving")]
+    warnings = [
+        each.getMessage()
+        for each in caplog.records
+        if each.name.startswith(("meshinfer.failover", "meshinfer.placement", "meshinfer.sessions"))
+    ]
     # Only a node that leaves warns, in its own log.
     assert [each.startswith("could not hand over") for each in warnings] == ([True] if how == "left" else [])
 
@@ -141,7 +145,7 @@ async def test_a_long_prompt_waits_while_it_is_listed_and_says_why(autojump_cloc
 
         async def ask_long() -> None:
             request = cluster.request((1,) * (split - 10), 3, 7, 900)
-            async with cluster.nodes[0].serving.sessions.generate(request) as events:
+            async with cluster.nodes[0].services.sessions.generate(request) as events:
                 async for event in events:
                     assert not isinstance(event, Generated)
                     told.extend([event.interruption] if isinstance(event, Waiting) and event.waits_for else [])
@@ -167,7 +171,7 @@ async def test_a_model_that_left_with_its_only_node_is_said_to_wait_for_a_reques
 async def test_a_repair_that_needs_a_smaller_pool_is_said_to_wait_for_a_request(autojump_clock: MockClock) -> None:
     async with room(model=LONG_DENSE, speed=FAST, memory_bytes=62 * MIB) as cluster:
         large = Place(cluster.model.model_id, Workload(512, 6), Constraints(), replaces=True)
-        await cluster.nodes[0].serving.planner_client.load(large)
+        await cluster.nodes[0].services.planner_client.load(large)
         await trio.sleep(30)
         cluster.kill(cluster.nodes[1])
         await trio.sleep(90)
@@ -198,9 +202,9 @@ async def test_a_wait_ends_when_the_disk_is_fast_enough_again(autojump_clock: Mo
             cluster.stop(other)
             await trio.sleep(40)
             assert "it would decode only" in reports(cluster)[0].text
-            own.serving.this_node.announce(disk_read_bytes_per_second=3e9)
+            own.services.this_node.announce(disk_read_bytes_per_second=3e9)
             await cluster.until(lambda: is_on_disk(cluster), 30)
-            assert await own.serving.planner_client.disk_failovers.longest_tokens(MIXTURE.model_id)
+            assert await own.services.planner_client.disk_failovers.longest_tokens(MIXTURE.model_id)
         assert response.is_right
 
 
@@ -221,7 +225,7 @@ async def test_a_countdown_rises_only_with_a_reason(autojump_clock: MockClock) -
         cluster.stop(cluster.nodes[1])
         await trio.sleep(10)
         (before,) = reports(cluster)
-        cluster.nodes[0].serving.this_node.announce(disk_bytes_per_second=1e5)
+        cluster.nodes[0].services.this_node.announce(disk_bytes_per_second=1e5)
         await trio.sleep(15)
         (after,) = reports(cluster)
         assert after.seconds > before.seconds

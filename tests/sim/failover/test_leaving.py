@@ -17,13 +17,13 @@ import trio.testing
 
 from meshinfer.base.errors import NodeLeaving, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
+from meshinfer.node.election import elect
+from meshinfer.node.instances import AHEAD
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.election import elect
-from meshinfer.serving.instances import AHEAD
-from meshinfer.serving.seats.epochs import DELETED_SECONDS
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED
+from meshinfer.seats.epochs import DELETED_SECONDS
 from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import LEASE, PLACE, Lease, LeaseAnswer, Place, Placed
 from tests.sim.whole_agents import cluster_of_small_model, simulate, three_of
@@ -39,12 +39,12 @@ TOKENS = 100
 
 async def place_on(cluster: Cluster, through: SimNode, holders: Sequence[SimNode]) -> Placed:
     only = Constraints(nodes=tuple(node.node_id for node in holders))
-    return await through.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, only))
+    return await through.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, only))
 
 
 async def leave(node: SimNode) -> None:
     """Leave as the agent does before its process ends."""
-    await node.serving.leave("node left")
+    await node.services.leave("node left")
     await node.mesh.leave()
 
 
@@ -76,7 +76,7 @@ async def leaving(cluster: Cluster, leaver: SimNode, holders: Sequence[SimNode])
         await begun.wait()
         nursery.start_soon(leave, leaver)
         await cluster.until(
-            lambda: all(leaver.node_id not in node.serving.this_node.staying() for node in cluster.nodes)
+            lambda: all(leaver.node_id not in node.services.this_node.staying() for node in cluster.nodes)
         )
         assert all(leaver.node_id in node.sees() for node in others), "it is still a member"
         yield leaver
@@ -90,19 +90,19 @@ async def test_leaving_node_refuses_requests_seats_and_planning(autojump_clock: 
     async with three_of(5) as cluster:
         other = cluster.nodes[0]
         async with leaving(cluster, cluster.nodes[3], cluster.nodes[:3]) as leaver:
-            assert (await leaver.serving.sessions.ready())[0] is False
+            assert (await leaver.services.sessions.ready())[0] is False
             with pytest.raises(NodeLeaving, match="Try again at another node"):
                 await cluster.ask(leaver, cluster.request((1,), 2))
             place = Place(cluster.model.model_id, WORKLOAD, Constraints(nodes=(leaver.node_id,)))
             with pytest.raises(NoRoom, match="leaving the mesh"):
-                await other.serving.planner_client.place(place)
+                await other.services.planner_client.place(place)
             # A node that has not seen its card yet gets an error from the leaving node itself.
             with pytest.raises(PeerLost, match="about to leave"):
-                await other.serving.this_node.mesh.call(leaver.node_id, PLACE, encode(place), 5.0)
+                await other.services.this_node.mesh.call(leaver.node_id, PLACE, encode(place), 5.0)
             (instance,) = other.instances()
             lease = Lease(instance.instance_id, 9, instance.placement, 0, 1)
             with pytest.raises(PeerLost, match="about to leave"):
-                await other.serving.this_node.mesh.call(leaver.node_id, LEASE, encode(lease), 5.0)
+                await other.services.this_node.mesh.call(leaver.node_id, LEASE, encode(lease), 5.0)
 
 
 async def test_answer_not_complete_in_time_ends_with_an_error(autojump_clock: Clock) -> None:
@@ -128,7 +128,7 @@ async def test_node_on_short_notice_leaves_in_time(asks_itself: bool, autojump_c
         async def leave_on_short_notice() -> None:
             await begun.wait()
             with trio.fail_after(4.0):
-                await leaver.serving.leave("node left", trio.move_on_after(2.5))
+                await leaver.services.leave("node left", trio.move_on_after(2.5))
                 await leaver.mesh.leave()
             assert cluster.fabric.runners_of(leaver.node_id) == []
             cluster.kill(leaver)
@@ -203,7 +203,7 @@ def test_earlier_unloading_prevents_no_later_answer_or_hand_over(
         for _ in range(2):
             placed = await place_on(cluster, taker, [leaver])
             await cluster.until(lambda: bool(taker.instances()))
-            await taker.serving.planner_client.delete(placed.instance_id)
+            await taker.services.planner_client.delete(placed.instance_id)
         cluster.kill(leaver)
         leaver = await cluster.restart(leaver)
         await cluster.settle(cluster.live())
@@ -264,7 +264,7 @@ async def test_every_try_of_a_hand_over_names_the_same_first_epoch(
     asked: list[Lease] = []
 
     def refuses_the_first(node: SimNode) -> Callable[[Lease, NodeId], Awaitable[LeaseAnswer]]:
-        lease = node.serving.seats.lease
+        lease = node.services.seats.lease
 
         async def ahead(ask: Lease, planner: NodeId) -> LeaseAnswer:
             if ask.epoch == AHEAD:
@@ -280,9 +280,9 @@ async def test_every_try_of_a_hand_over_names_the_same_first_epoch(
         placed = await place_on(cluster, origin, holders)
         await cluster.until(lambda: [instance.state for instance in origin.instances()] == ["ready"])
         for node in cluster.nodes:
-            monkeypatch.setattr(node.serving.seats, "lease", refuses_the_first(node))
+            monkeypatch.setattr(node.services.seats, "lease", refuses_the_first(node))
         with holders[1].clocks.worn():
-            await holders[1].serving.leave("node left")
+            await holders[1].services.leave("node left")
         assert len(asked) > 1
         assert {ask.begun_epoch for ask in asked} == {placed.epoch + 1}
 

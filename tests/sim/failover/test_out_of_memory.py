@@ -12,14 +12,14 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode, at_once
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.machine import node_probes, usable_memory
+from meshinfer.machine.speed_process import ProbeQuestion
+from meshinfer.machine.usable_memory import UsableMemory
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.machine import node_probes, usable_memory
-from meshinfer.serving.machine.speed_process import ProbeQuestion
-from meshinfer.serving.machine.usable_memory import UsableMemory
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode, at_once
-from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.speed_probe import MemoryTrial, SpeedReport
 from tests.sim.whole_agents import simulate
 
@@ -32,7 +32,7 @@ PROMPT, TOKENS = (1, 2, 3), 20
 
 async def device(cluster: Cluster, node: SimNode, real_bytes: Callable[[], int], from_token: int) -> None:
     """Follow the node's memory as an agent does, and fail runners whose seat needs more than the device really has."""
-    this_node, runners = node.serving.this_node, node.serving.seats.runners
+    this_node, runners = node.services.this_node, node.services.seats.runners
     memory = UsableMemory(
         this_node.settings, this_node.own_card, this_node.announce, tuple, wired_limit=lambda: 0, held=lambda: 0
     )
@@ -115,12 +115,12 @@ def test_a_memory_trial_sets_no_lasting_limit_on_a_gpu(
         return SpeedReport((), MemoryTrial(OFFERED_BYTES, MIB, "refused"), 1.0)
 
     async def scenario(cluster: Cluster) -> None:
-        serving = cluster.nodes[0].serving
-        serving.this_node.announce(computes_float32=not is_gpu)
-        await cluster.until(lambda: serving.this_node.own_card().computes_float32 != is_gpu)
+        services = cluster.nodes[0].services
+        services.this_node.announce(computes_float32=not is_gpu)
+        await cluster.until(lambda: services.this_node.own_card().computes_float32 != is_gpu)
         with trio.move_on_after(1):
             store = ModelStore(tmp_path)
-            await node_probes.node_probe(serving.this_node, serving.seats, store, limit_memory=limits.append).run()
+            await node_probes.node_probe(services.this_node, services.seats, store, limit_memory=limits.append).run()
 
     monkeypatch.setattr(node_probes, "ask_process", ask)
     monkeypatch.setattr(node_probes, "ProbePorts", partial(node_probes.ProbePorts, in_thread=at_once))

@@ -13,12 +13,12 @@ import trio
 import trio.testing
 
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.instances import AHEAD, Instance
-from meshinfer.serving.seats.held_seat import SeatKey
-from meshinfer.serving.seats.runner_process import Runner
-from meshinfer.serving.seats.spare_runner import SpareRunner
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeRunner
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeRunner
+from meshinfer.node.instances import AHEAD, Instance
+from meshinfer.seats.held_seat import SeatKey
+from meshinfer.seats.runner_process import Runner
+from meshinfer.seats.spare_runner import SpareRunner
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Lease, SeatRef
 from meshinfer.wire.runner_control import AgentMessage
@@ -42,10 +42,10 @@ class Slow:
     async def lease(self, epoch: int) -> None:
         instance = self.instance
         ask = Lease(instance.instance_id, epoch, instance.placement, INDEX, 1, epoch)
-        assert (await self.node.serving.seats.lease(ask, self.node.node_id)).granted
+        assert (await self.node.services.seats.lease(ask, self.node.node_id)).granted
 
     async def commit(self, epoch: int) -> None:
-        await self.node.serving.seats.commit(self.ref(epoch))
+        await self.node.services.seats.commit(self.ref(epoch))
 
     def ref(self, epoch: int) -> SeatRef:
         return SeatRef(self.instance.instance_id, epoch, self.instance.placement.placement_id)
@@ -84,9 +84,9 @@ async def test_second_rebinding_finds_the_runner_before_the_first_has_arrived(
                 await case.lease(epoch)
                 nursery.start_soon(case.commit, epoch)
                 await trio.testing.wait_all_tasks_blocked()
-            assert case.node.serving.seats.runners.pids() == {case.seat(3): case.runner.pid}
+            assert case.node.services.seats.runners.pids() == {case.seat(3): case.runner.pid}
             case.may_read.set()
-        assert case.node.serving.seats.runners.pids() == {case.seat(3): case.runner.pid}
+        assert case.node.services.seats.runners.pids() == {case.seat(3): case.runner.pid}
         await case.cluster.until(lambda: case.runner.seat is not None and case.runner.seat.epoch == 3)
 
 
@@ -98,10 +98,10 @@ async def test_release_during_a_rebinding_ends_the_process(
             await case.lease(2)
             nursery.start_soon(case.commit, 2)
             await trio.testing.wait_all_tasks_blocked()
-            assert (await case.node.serving.seats.release(case.ref(2))).freed_bytes > 0
+            assert (await case.node.services.seats.release(case.ref(2))).freed_bytes > 0
             assert not case.runner.is_alive, "its memory must be free when the release returns"
             case.may_read.set()
-        await case.cluster.until(lambda: not case.node.serving.seats.runners.pids())
+        await case.cluster.until(lambda: not case.node.services.seats.runners.pids())
         assert case.cluster.fabric.runners_of(case.node.node_id) == []
 
 
@@ -129,7 +129,7 @@ async def test_seat_loaded_ahead_again_is_not_affected_by_the_end_of_the_last_on
         await cluster.ask(origin, cluster.request((1,), 3))
         (instance,) = origin.instances()
         taker, another, _ = [node for node in cluster.nodes if node.node_id not in instance.placement.node_ids]
-        seats = taker.serving.seats
+        seats = taker.services.seats
         placement = with_seats(instance.placement, {INDEX: taker.node_id})
         other = with_seats(instance.placement, {INDEX: taker.node_id, INDEX + 1: another.node_id})
 
@@ -148,9 +148,9 @@ async def test_seat_loaded_ahead_again_is_not_affected_by_the_end_of_the_last_on
                 releasing.start_soon(seats.release, ref)
                 await trio.testing.wait_all_tasks_blocked()
                 await ahead(other)
-        await cluster.until(lambda: [seat.state for seat in taker.serving.this_node.own_card().seats] == ["linking"])
+        await cluster.until(lambda: [seat.state for seat in taker.services.this_node.own_card().seats] == ["linking"])
         await trio.sleep(3.0)
-        assert [seat.state for seat in taker.serving.this_node.own_card().seats] == ["linking"]
+        assert [seat.state for seat in taker.services.this_node.own_card().seats] == ["linking"]
         assert [runner.pid for runner in cluster.fabric.runners_of(taker.node_id)] == list(
             seats.runners.pids().values()
         )

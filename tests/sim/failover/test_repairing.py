@@ -13,18 +13,18 @@ import trio
 from meshinfer.base.errors import NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed, Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES
+from meshinfer.failover.failed_runners import LONGEST_REST_SECONDS
+from meshinfer.node.election import elect
+from meshinfer.node.instances import Instance
+from meshinfer.node.logs.wording import is_for_people
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.election import elect
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.logs.wording import is_for_people
-from meshinfer.serving.placement.failed_runners import LONGEST_REST_SECONDS
-from meshinfer.serving.seats.held_seat import WARM_SECONDS
-from meshinfer.serving.seats.runners import PROCESS_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed, Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES
+from meshinfer.seats.held_seat import WARM_SECONDS
+from meshinfer.seats.runners import PROCESS_SECONDS
 from meshinfer.wire.messages import Deletion, Done, Lease, LeaseAnswer, Place, SeatRef
 from tests.sim.whole_agents import SMALL_MODEL, simulate
 
@@ -39,7 +39,7 @@ async def placed_without_its_planner(cluster: Cluster) -> tuple[dict[NodeId, Sim
     planner = members[elect(cluster.model.model_id, members)[0]]
     others = [node for node in cluster.nodes if node is not planner]
     among = Constraints(nodes=tuple(node.node_id for node in others[:3]))
-    await planner.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+    await planner.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
     await cluster.ask(others[0], cluster.request((1, 2), 2))
     return members, planner, others
 
@@ -52,7 +52,7 @@ def test_people_are_told_of_models_and_nodes_only(caplog: pytest.LogCaptureFixtu
         await trio.sleep(4)
         await cluster.restart(lost)
         await cluster.until(lambda: [instance.state for instance in origin.instances()] == ["ready"])
-        await leaver.serving.leave("node left")
+        await leaver.services.leave("node left")
 
     caplog.set_level(logging.ERROR, "meshinfer.pipeline")  # real runners have a log of their own
     caplog.set_level(logging.INFO, "meshinfer")
@@ -117,7 +117,7 @@ def test_parallel_requests_place_a_lost_instance_once() -> None:
         planner.mesh._own_card.update(memory_usable_bytes=0)
         real_gossip = planner.transport.expect_gossip
         planner.transport.expect_gossip = lambda author, payload, delay: real_gossip(author, payload, delay + 0.3)  # type: ignore[method-assign]
-        holder = members[before.placement.node_ids[0]].serving.seats
+        holder = members[before.placement.node_ids[0]].services.seats
         real_lease = holder.lease
 
         async def lease(ask: Lease, asker: NodeId) -> LeaseAnswer:
@@ -132,7 +132,7 @@ def test_parallel_requests_place_a_lost_instance_once() -> None:
         placed: list[tuple[InstanceId, int]] = []
 
         async def place() -> None:
-            answer = await planner.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+            answer = await planner.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
             placed.append((answer.instance_id, answer.epoch))
 
         async with trio.open_nursery() as askers:
@@ -155,13 +155,13 @@ def test_planner_lost_after_one_commit_does_not_cost_warm_layers(seat: int) -> N
         planner, others = members[first], [node for node in cluster.nodes if node.node_id != first]
         origin = others[0]
         among = Constraints(nodes=tuple(node.node_id for node in others[1:4]))
-        await origin.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+        await origin.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
         await cluster.ask(origin, cluster.request((1, 2), 2))
         before = origin.instances()[0]
         nodes = before.placement.node_ids
 
         def interrupt_commits(node: SimNode) -> None:
-            real_commit = node.serving.seats.commit
+            real_commit = node.services.seats.commit
 
             async def commit(ref: SeatRef) -> Done:
                 if ref.epoch != before.epoch + 1:
@@ -172,7 +172,7 @@ def test_planner_lost_after_one_commit_does_not_cost_warm_layers(seat: int) -> N
                 await trio.sleep_forever()  # the other nodes do not receive this commit
                 raise AssertionError
 
-            node.serving.seats.commit = commit  # type: ignore[method-assign]
+            node.services.seats.commit = commit  # type: ignore[method-assign]
 
         for node in others:
             interrupt_commits(node)
@@ -192,12 +192,12 @@ def test_failed_commit_of_a_repair_keeps_warm_layers_unless_the_instance_is_dele
         (before,) = planner.instances()
         first, middle, last = before.placement.node_ids
         warm = [runner for node in (first, last) for runner in cluster.fabric.runners_of(node)]
-        real_release = members[first].serving.seats.release
-        real_commit = members[last].serving.seats.commit
+        real_release = members[first].services.seats.release
+        real_commit = members[last].services.seats.commit
 
         async def release(ref: SeatRef) -> Done:
             if is_deleted:  # only the planner knows of the deletion
-                await planner.serving.seats.delete(Deletion(before.instance_id, before.epoch))
+                await planner.services.seats.delete(Deletion(before.instance_id, before.epoch))
             return await real_release(ref)
 
         async def commit(ref: SeatRef) -> Done:
@@ -205,8 +205,8 @@ def test_failed_commit_of_a_repair_keeps_warm_layers_unless_the_instance_is_dele
                 raise Refused("not now")
             return await real_commit(ref)
 
-        members[first].serving.seats.release = release  # type: ignore[method-assign]
-        members[last].serving.seats.commit = commit  # type: ignore[method-assign]
+        members[first].services.seats.release = release  # type: ignore[method-assign]
+        members[last].services.seats.commit = commit  # type: ignore[method-assign]
         cluster.kill(members[middle])
         await cluster.until(lambda: [now.state for now in planner.instances()] == ["broken"])
         if is_deleted:
@@ -225,7 +225,7 @@ def test_begun_answer_waits_while_no_live_node_has_the_files() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
         await cluster.ask(origin, cluster.request((1, 2), 2))
-        placer, back_at = origin.serving.planner_client, 0.0
+        placer, back_at = origin.services.planner_client, 0.0
         real_ready_instance = placer.ready_instance
 
         async def ready_instance(*arguments: object) -> Instance:
@@ -263,7 +263,7 @@ def test_repair_waiting_for_silent_nodes_does_not_delay_other_models() -> None:
         )
         host = next(node for node in cluster.nodes if node is not planner)
         for name in both:
-            await planner.serving.planner.place(Place(name, WORKLOAD, Constraints(nodes=(host.node_id,))))
+            await planner.services.planner.place(Place(name, WORKLOAD, Constraints(nodes=(host.node_id,))))
         await cluster.until(lambda: [each.state for each in host.instances()] == ["ready", "ready"])
         begun: set[ModelId] = set()
 
@@ -271,7 +271,7 @@ def test_repair_waiting_for_silent_nodes_does_not_delay_other_models() -> None:
             begun.add(instance.placement.model_id)
             await trio.sleep_forever()
 
-        planner.serving.planner.repair = repair  # type: ignore[method-assign]
+        planner.services.planner.repair = repair  # type: ignore[method-assign]
         for runner in cluster.fabric.runners_of(host.node_id):
             runner.die("killed by SIGKILL")
         await cluster.until(lambda: begun == set(both))
@@ -285,7 +285,7 @@ def test_dead_link_during_the_first_steps_is_detected_within_seconds() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, *holders = cluster.nodes[:4]
         among = Constraints(nodes=tuple(node.node_id for node in holders))
-        await origin.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+        await origin.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
         times: list[float] = []
 
         def came(index: int) -> None:
@@ -323,7 +323,7 @@ def test_load_in_progress_is_kept_when_another_seat_is_lost(lost: str) -> None:
         planner = members[elect(cluster.model.model_id, members)[0]]
         others = [node for node in cluster.nodes if node is not planner]
         among = Constraints(nodes=tuple(node.node_id for node in others[:3]))
-        placed = await planner.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+        placed = await planner.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
         await cluster.until(lambda: [now.progress > 0.3 for now in planner.instances()] == [True])
         first, middle, last = placed.placement.node_ids
         seated = [runner for node in (first, last) for runner in cluster.fabric.runners_of(node)]

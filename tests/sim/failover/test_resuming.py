@@ -6,12 +6,12 @@ import math
 
 import trio
 
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
 from meshinfer.mesh import membership_driver
 from meshinfer.mesh.membership_driver import ALONE_SECONDS, RESUMING_SECONDS
 from meshinfer.mesh.mesh import Mesh
+from meshinfer.node.election import elect
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.election import elect
-from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import cluster_of_small_model, simulate
 
@@ -34,7 +34,7 @@ def test_resuming_node_does_not_replace_an_instance_that_others_have_repaired(mo
         sleeper = next(node for node in cluster.nodes if node.node_id == elect(model_id, ids)[0])
         others = [node for node in cluster.nodes if node is not sleeper]
         two_each = Constraints(layers=((sleeper.node_id, 2), (others[0].node_id, 2)))
-        await sleeper.serving.planner_client.place(Place(model_id, WORKLOAD, two_each))
+        await sleeper.services.planner_client.place(Place(model_id, WORKLOAD, two_each))
         await cluster.until(lambda: all([i.state for i in node.instances()] == ["ready"] for node in cluster.nodes))
         # The node could place the instance on itself alone: the model fits one node.
         resumes_at[sleeper.node_id] = trio.current_time() + SLEEPS_SECONDS

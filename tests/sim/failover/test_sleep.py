@@ -10,12 +10,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshinfer.api.serving_backend import ServingBackend
+from meshinfer.agent.backend import ServingBackend
 from meshinfer.base.units import GIB
-from meshinfer.serving.absences import STAY_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.witness import SPEED
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.failover.absences import STAY_SECONDS
 from tests import slow_except
 from tests.sim.failover.test_disk_failover import (
     MIXTURE,
@@ -111,7 +111,7 @@ async def test_the_wait_of_a_second_nap_is_predicted_and_no_longer(
 ) -> None:
     async with room(**options, speed=replace(SPEED, step_seconds=0.2)) as cluster:
         own, other = cluster.nodes[:2]
-        backend = ServingBackend(own.serving, trio.Path)
+        backend = ServingBackend(own.services, trio.Path)
 
         async def predicted() -> float:
             ours = (each for each in (await backend.losses()).failovers if each.model_id == cluster.model.model_id)

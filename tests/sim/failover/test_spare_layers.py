@@ -11,10 +11,10 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cluster import SimNode
+from meshinfer.failover import spare_layers
+from meshinfer.failover.spare_layers import SpareLayers
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.model_files import spare_layers
-from meshinfer.serving.model_files.spare_layers import SpareLayers
-from meshinfer.testing.cluster import SimNode
 from meshinfer.topology.card import HeldPart
 from meshinfer.topology.placement import Placement
 from tests.tools.timed_mesh import DENSE, SimLaptop, TimedMesh
@@ -29,13 +29,13 @@ class Keeper:
         self.node: SimNode = next(each for each in mesh.nodes if each.node_id == self.own.node_id)
         self.freed: set[int] = set()
         self.spares = SpareLayers(
-            self.node.serving.this_node, self.node.serving.planner.node_waits.absences, self._free
+            self.node.services.this_node, self.node.services.planner.node_waits.absences, self._free
         )
         self.store(32)
 
     def store(self, end: int) -> None:
         part = HeldPart(DENSE.model_id, DENSE.digest, ((0, end),), end, 32)
-        self.node.serving.this_node.update_card(models=(), parts=(part,))
+        self.node.services.this_node.update_card(models=(), parts=(part,))
 
     async def _free(self, _placement: Placement, layers: Collection[int]) -> None:
         self.freed.update(layers)
@@ -64,7 +64,7 @@ async def test_layers_that_no_repair_could_use_are_shown_and_then_freed(autojump
     del autojump_clock
     async with needing_two_of(2) as (_, keeper):
         await keeper.run_for(15)
-        use = keeper.node.serving.this_node.own_card().disk_use
+        use = keeper.node.services.this_node.own_card().disk_use
         assert use is not None
         assert (use.layer_bytes, use.spare_bytes, use.replica_bytes) == (keeper.own.layers, keeper.other.layers, 0)
         assert use.cache_bytes > 0
@@ -98,6 +98,6 @@ async def test_a_node_that_is_away_counts_briefly_for_new_copies_and_long_for_ol
         keeper.store(32)
         await keeper.run_for(30)
         assert not keeper.freed
-        use = keeper.node.serving.this_node.own_card().disk_use
+        use = keeper.node.services.this_node.own_card().disk_use
         assert use is not None
         assert use.replica_bytes > 0

@@ -19,10 +19,13 @@ from trio.testing import MockClock
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeRunner, FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.failover.losses import losses_now
+from meshinfer.node.instances import Instance
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.losses import losses_now
-from meshinfer.serving.seats.backups import (
+from meshinfer.seats.standbys import (
     BACK_OFF_SECONDS,
     BATTERY_SECONDS,
     LOOK_SECONDS,
@@ -30,9 +33,6 @@ from meshinfer.serving.seats.backups import (
     next_backups,
 )
 from meshinfer.system.hardware.power import Battery
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
-from meshinfer.testing.engine import FakeRunner, FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import SMALL_MODEL
 
@@ -57,13 +57,13 @@ class Served:
 
     async def loaded(self, count: int = 1) -> list[FakeRunner]:
         def loaded() -> int:
-            return sum(each.is_loaded for each in self.origin.serving.this_node.own_card().backups)
+            return sum(each.is_loaded for each in self.origin.services.this_node.own_card().backups)
 
         await self.cluster.until(lambda: loaded() == count)
         return self.standbys()
 
     def offer(self, size_bytes: int) -> None:
-        self.origin.serving.this_node.announce(memory_usable_bytes=size_bytes)
+        self.origin.services.this_node.announce(memory_usable_bytes=size_bytes)
 
     async def pause_at_loss_of(self, lost: SimNode) -> float:
         times: list[float] = []
@@ -81,7 +81,7 @@ class Served:
 async def place(through: SimNode, model_id: ModelId, nodes: Sequence[SimNode]) -> None:
     layers = tuple((node.node_id, SMALL_MODEL.layer_count // len(nodes)) for node in nodes)
     only = Constraints(nodes=tuple(node.node_id for node in nodes), layers=layers)
-    await through.serving.planner_client.place(Place(model_id, WORKLOAD, only))
+    await through.services.planner_client.place(Place(model_id, WORKLOAD, only))
 
 
 @asynccontextmanager
@@ -113,7 +113,7 @@ async def test_a_failover_to_a_standby_loads_nothing(
 async def test_a_failover_to_a_standby_cancels_a_speed_probe(autojump_clock: MockClock) -> None:
     async with served() as case, trio.open_nursery() as probes:
         await case.loaded()
-        probes.start_soon(case.origin.serving.seats.runners.probe_gate.probe, trio.sleep_forever)
+        probes.start_soon(case.origin.services.seats.runners.probe_gate.probe, trio.sleep_forever)
         await case.pause_at_loss_of(case.cluster.nodes[0])
         still_running = len(probes.child_tasks)
         probes.cancel_scope.cancel()
@@ -124,12 +124,12 @@ async def test_a_standby_is_warmed_up_and_is_no_seat(autojump_clock: MockClock) 
     async with served(3, 2) as case:
         await case.loaded(2)
         await trio.sleep(LOOK_SECONDS)
-        serving = case.origin.serving
-        card = serving.this_node.own_card()
-        assert [each.prompt_tokens > 0 for each in serving.seats.runners.heartbeats().values()] == [True] * 2
+        services = case.origin.services
+        card = services.this_node.own_card()
+        assert [each.prompt_tokens > 0 for each in services.seats.runners.heartbeats().values()] == [True] * 2
         assert (card.seats, card.placements, card.memory_promised_bytes) == ((), (), 0)
-        assert not serving.is_working()
-        failover, _ = (await losses_now(serving.this_node)).failovers
+        assert not services.is_working()
+        failover, _ = (await losses_now(services.this_node)).failovers
         assert (failover.seats[0].standby, failover.terms.load_seconds) == ("ready", 0)
 
 
@@ -142,7 +142,7 @@ async def test_no_standby_loads_before_the_instance_has_settled_or_with_the_sett
     async with served(standby=False) as case:
         await trio.sleep(STARTED_SECONDS)
         assert not case.standbys()
-        assert case.origin.serving.this_node.own_card().backups
+        assert case.origin.services.this_node.own_card().backups
 
 
 async def test_another_model_gets_the_memory_of_a_standby(autojump_clock: MockClock) -> None:
@@ -183,10 +183,10 @@ async def test_a_standby_lasts_and_its_crash_breaks_nothing(autojump_clock: Mock
 async def test_unloading_ends_the_standby(autojump_clock: MockClock) -> None:
     async with served() as case:
         await case.loaded()
-        freed, _ = await case.cluster.nodes[0].serving.planner.delete(case.instance)
+        freed, _ = await case.cluster.nodes[0].services.planner.delete(case.instance)
         assert not case.standbys()
         assert list(freed) == [case.cluster.nodes[0].node_id]
-        await case.cluster.until(lambda: case.origin.serving.this_node.own_card().backups == (), 2 * LOOK_SECONDS)
+        await case.cluster.until(lambda: case.origin.services.this_node.own_card().backups == (), 2 * LOOK_SECONDS)
 
 
 @pytest.mark.slow
@@ -202,7 +202,7 @@ async def test_the_standby_of_a_lost_model_ends_if_no_request_comes(autojump_clo
 async def test_no_standby_on_battery(autojump_clock: MockClock) -> None:
     async with served() as case:
         await case.loaded()
-        case.origin.serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
+        case.origin.services.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
         await case.cluster.until(lambda: not case.standbys(), BATTERY_SECONDS + 2 * LOOK_SECONDS)
         await trio.sleep(2 * BACK_OFF_SECONDS)
         assert not case.standbys()
@@ -214,7 +214,7 @@ async def test_backups_are_not_reviewed_while_nothing_changes(
     async with served() as case:
         await case.loaded()
         await trio.sleep(STARTED_SECONDS)
-        monkeypatch.setattr("meshinfer.serving.seats.backups.next_backups", review := Mock(wraps=next_backups))
+        monkeypatch.setattr("meshinfer.seats.standbys.next_backups", review := Mock(wraps=next_backups))
         await trio.sleep(BATTERY_SECONDS / 2)
         assert review.call_count <= len(case.cluster.nodes), "at most the review after a reading of the battery"
 
@@ -230,6 +230,6 @@ async def test_an_idle_node_that_joins_takes_the_standby_over(autojump_clock: Mo
 async def test_a_leaving_node_hands_over_to_the_standby(autojump_clock: MockClock) -> None:
     async with served() as case:
         waiting = await case.loaded()
-        await case.cluster.nodes[0].serving.leave("node left")
+        await case.cluster.nodes[0].services.leave("node left")
         assert case.cluster.fabric.runners_of(case.origin.node_id) == waiting
         assert await case.cluster.ask(case.origin, case.cluster.request((1, 2), 3)) == exact_answer((1, 2), 7, 3)

@@ -19,17 +19,17 @@ from trio.testing import MockClock
 from meshinfer.api.security.client_keys import new_key
 from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.jobs.journal import value_of
+from meshinfer.jobs.ownership import DataRights
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.detached.journal import value_of
-from meshinfer.serving.detached.ownership import DataRights
-from meshinfer.testing.cluster import Cluster, SimNode
 from meshinfer.transport.mesh_key import join
 from meshinfer.wire.detached import RequestHeader, result_file_ids
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_records import DELETION, OWN, PRIVATE, ModelRecord, ModelSettings
 from meshinfer.wire.warning_topics import WarningTopic
-from tests.caches.store_kit import KIND, conversation, put_chain, reach
 from tests.mesh.test_name import TEAM
+from tests.prefix_cache.store_kit import KIND, conversation, put_chain, reach
 from tests.sim.failover.test_batches import HEADER, SECRET, equip, start, when_done
 from tests.sim.membership.test_removal import FIRST_CODE, without_scrypt  # noqa: F401 - a fixture
 
@@ -47,7 +47,7 @@ async def mesh_of(count: int) -> AsyncGenerator[Cluster]:
 
 
 async def upload(node: SimNode, name: str) -> None:
-    requests, header = node.serving.batches, RequestHeader(SessionId(name), "file", "", "", 3600)
+    requests, header = node.services.batches, RequestHeader(SessionId(name), "file", "", "", 3600)
     requests.keep(header, {"content": [value_of(f"<text of {name}>".encode())]}, is_copied=True, event=b"{}")
     await requests.save()
     await requests.until_copied(requests.store.get(name), 10)
@@ -58,7 +58,7 @@ def has(node: SimNode, text: str) -> bool:
 
 
 async def listed(node: SimNode, least: DataRights = DataRights.BY_ID) -> set[str]:
-    return {each.header.request_id for each in await node.serving.batches.listed("", least)}
+    return {each.header.request_id for each in await node.services.batches.listed("", least)}
 
 
 def fill_disk(node: SimNode) -> Any:
@@ -67,7 +67,7 @@ def fill_disk(node: SimNode) -> Any:
     def write(*_: object) -> None:
         raise NoRoom("the disk is full", reason="disk")
 
-    (database := node.serving.batches.store.database).write = write
+    (database := node.services.batches.store.database).write = write
     return database
 
 
@@ -90,13 +90,13 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
         (laptop,) = cluster.nodes
         for name in ("contract", "deleted-draft"):
             await upload(laptop, name)
-        await laptop.serving.batches.delete(laptop.serving.batches.store.get("deleted-draft"))
-        await laptop.serving.planner_client.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
-        await laptop.serving.cache.clear(KIND.model_id, None)
+        await laptop.services.batches.delete(laptop.services.batches.store.get("deleted-draft"))
+        await laptop.services.planner_client.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
+        await laptop.services.cache.clear(KIND.model_id, None)
         put_chain(laptop.block_store, conversation(1))
         cluster.join_code = OTHER_CODE
         club = await cluster.start("club", laptop.home.with_name("club"))
-        await club.serving.cache.clear("", None)
+        await club.services.cache.clear("", None)
 
         laptop = await move(cluster, laptop, OTHER_CODE, club)
         assert await listed(laptop) == await listed(club) == set()
@@ -106,30 +106,30 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
         laptop = await move(cluster, laptop, FIRST_CODE, None)
         assert await listed(laptop) == {"contract"}
         assert reach(laptop.block_store, conversation(1)) == 8
-        assert laptop.serving.batches.is_deleted("deleted-draft")
-        assert laptop.serving.planner_client.loads.options_for(cluster.model.model_id)
+        assert laptop.services.batches.is_deleted("deleted-draft")
+        assert laptop.services.planner_client.loads.options_for(cluster.model.model_id)
 
         laptop = await move(cluster, laptop, OTHER_CODE, None)
-        await laptop.serving.cache.clear("", None)
+        await laptop.services.cache.clear("", None)
         assert has(laptop, "contract")
         assert laptop.block_store.size_bytes == 0
 
 
 def own_models(node: SimNode, kind: str = OWN) -> set[str]:
-    return {each.key for each in node.serving.registry.records if each.kind == kind and each.model_id}
+    return {each.key for each in node.services.registry.records if each.kind == kind and each.model_id}
 
 
 async def test_own_models_stay_with_a_shared_mesh(autojump_clock: MockClock):
     async with mesh_of(2) as cluster:
         other, laptop = cluster.nodes
         for node in cluster.nodes:
-            await node.serving.registry.put([ModelRecord(OWN, node.name, cluster.model.model_id)])
-        await other.serving.registry.put([ModelRecord(DELETION, "deleted", "deleted"), new_key("ann")[1], TEAM.record])
-        assert len(laptop.serving.registry.records) == 5
+            await node.services.registry.put([ModelRecord(OWN, node.name, cluster.model.model_id)])
+        await other.services.registry.put([ModelRecord(DELETION, "deleted", "deleted"), new_key("ann")[1], TEAM.record])
+        assert len(laptop.services.registry.records) == 5
         cluster.kill(other)
         for _ in range(2):  # the second time, its roster names no other laptop
             laptop = await move(cluster, laptop, OTHER_CODE, None)
-            assert [(each.kind, each.key) for each in laptop.serving.registry.records] == [(PRIVATE, laptop.name)]
+            assert [(each.kind, each.key) for each in laptop.services.registry.records] == [(PRIVATE, laptop.name)]
             laptop = await move(cluster, laptop, FIRST_CODE, None)
             await trio.sleep(1)
             assert (own_models(laptop), own_models(laptop, PRIVATE)) == ({other.name, laptop.name}, set())
@@ -138,10 +138,12 @@ async def test_own_models_stay_with_a_shared_mesh(autojump_clock: MockClock):
 async def test_a_lone_laptop_keeps_its_own_models_from_its_first_mesh_and_loses_none(autojump_clock: MockClock):
     async with mesh_of(1) as cluster:
         (laptop,) = cluster.nodes
-        await laptop.serving.registry.put([ModelRecord(OWN, name, cluster.model.model_id) for name in ("poet", "cook")])
+        await laptop.services.registry.put(
+            [ModelRecord(OWN, name, cluster.model.model_id) for name in ("poet", "cook")]
+        )
         cluster.join_code = OTHER_CODE
         club = await cluster.start("club", laptop.home.with_name("club"))
-        await club.serving.registry.note([ModelRecord(OWN, "cook", at_ms=2**50)])
+        await club.services.registry.note([ModelRecord(OWN, "cook", at_ms=2**50)])
         laptop = await move(cluster, laptop, OTHER_CODE, club)
         assert own_models(laptop, PRIVATE) == {"poet", "cook"}
         assert own_models(club) == own_models(club, PRIVATE) == set()
@@ -153,24 +155,24 @@ async def test_two_models_of_one_name_both_stay_when_their_laptops_meet(autojump
         cluster.network.cut([(first := cluster.nodes[0]).node_id], [(second := cluster.nodes[1]).node_id])
         for node in (first, second):
             record = ModelRecord(OWN, "notes", cluster.model.model_id, settings=ModelSettings(node.name))
-            await node.serving.registry.put([record])
+            await node.services.registry.put([record])
         cluster.network.heal()
         await cluster.until(lambda: own_models(first, PRIVATE) == {"notes"}, 90)
         await trio.sleep(5)
-        texts = [{each.kind: each.settings.system for each in it.serving.registry.records} for it in (first, second)]
+        texts = [{each.kind: each.settings.system for each in it.services.registry.records} for it in (first, second)]
         assert texts == [{OWN: second.name, PRIVATE: first.name}, {OWN: second.name}]
-        assert await first.serving.registry.made_elsewhere("notes")
-        assert not await second.serving.registry.made_elsewhere("notes")
+        assert await first.services.registry.made_elsewhere("notes")
+        assert not await second.services.registry.made_elsewhere("notes")
 
 
 @pytest.mark.parametrize("by_maker", [True, False])
 async def test_only_its_maker_deletes_a_model_for_good(by_maker: bool, autojump_clock: MockClock):
     async with mesh_of(2) as cluster:
         maker, other = cluster.nodes
-        await maker.serving.registry.put([ModelRecord(OWN, "notes", cluster.model.model_id)])
+        await maker.services.registry.put([ModelRecord(OWN, "notes", cluster.model.model_id)])
         for mark in other.home.glob("model-names/*.received") if by_maker else ():
             mark.unlink()  # as under release 0.8.0
-        await (maker if by_maker else other).serving.registry.put([ModelRecord(OWN, "notes")])
+        await (maker if by_maker else other).services.registry.put([ModelRecord(OWN, "notes")])
         assert own_models(maker) == own_models(other) == own_models(other, PRIVATE) == set()
         assert own_models(maker, PRIVATE) == (set() if by_maker else {"notes"})
 
@@ -179,7 +181,7 @@ async def test_an_update_makes_each_saved_chat_private_and_deletes_its_copies(au
     async with mesh_of(2) as cluster:
         saver, other = cluster.nodes
         chat = ModelSettings(messages=(("user", "my diagnosis"),))
-        await saver.serving.registry.put(
+        await saver.services.registry.put(
             [ModelRecord(OWN, name, cluster.model.model_id, settings=chat) for name in ("Health", "shared")]
         )
         for node, text in ((saver, "my diagnosis"), (other, "an older chat of that name")):
@@ -205,11 +207,11 @@ async def test_rejoining_keeps_the_prefix_cache_except_what_was_cleared_meanwhil
 ):
     async with mesh_of(2) as cluster:
         stays, removed = cluster.nodes
-        await stays.serving.cache.clear("", None)
+        await stays.services.cache.clear("", None)
         for kind in (KIND, replace(KIND, model_id=ModelId("owner/other"))):
             put_chain(removed.block_store, conversation(1), kind=kind)
         await stays.roster.remove([removed.node_id])
-        await stays.serving.cache.clear(missed_clear, None)
+        await stays.services.cache.clear(missed_clear, None)
         assert len(removed.block_store.usage()) == 2
         store = (await move(cluster, removed, stays.roster.roster.code, stays, "returned")).block_store
         assert [each.model_id for each in store.usage()] == kept
@@ -223,14 +225,16 @@ async def test_a_laptop_that_rejoins_with_the_new_code_brings_its_only_copy_back
         await stays.roster.remove([removed.node_id])
         await trio.sleep(10)
         await upload(removed, "only")
-        await removed.serving.registry.put([ModelRecord(OWN, "poet", cluster.model.model_id)])
-        await removed.serving.planner_client.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
+        await removed.services.registry.put([ModelRecord(OWN, "poet", cluster.model.model_id)])
+        await removed.services.planner_client.loads.remember(
+            Place(cluster.model.model_id, Workload(128), Constraints())
+        )
         returned = await move(cluster, removed, stays.roster.roster.code, stays, "returned")
         assert await listed(stays) == {"shared", "only"}
         assert [await listed(each, DataRights.LISTED) for each in (stays, returned)] == [{"shared"}, {"only"}]
         assert has(stays, "text of only")
         assert own_models(stays) == {"poet"}
-        assert returned.serving.planner_client.loads.options_for(cluster.model.model_id)
+        assert returned.services.planner_client.loads.options_for(cluster.model.model_id)
 
 
 @pytest.mark.parametrize("has_room", [True, False])
@@ -239,9 +243,9 @@ async def test_a_removed_laptop_hands_its_copies_over_and_keeps_only_its_own(has
         stays, away, removed = cluster.nodes
         for node in (stays, removed):
             await upload(node, node.name)
-            await removed.serving.batches.find(node.name, "")
+            await removed.services.batches.find(node.name, "")
         cluster.kill(stays)
-        await away.serving.batches.find(stays.name, "")
+        await away.services.batches.find(stays.name, "")
         await upload(away, "third")
         cluster.kill(away)
         shutil.rmtree(stays.home / "batches")
@@ -251,7 +255,7 @@ async def test_a_removed_laptop_hands_its_copies_over_and_keeps_only_its_own(has
         stays.mesh.invite(removed.transport.addresses())
         await cluster.until(lambda: removed.node_id in stays.sees())
 
-        assert await stays.serving.pausing.ask_to_hand_over(removed.node_id) == (0 if has_room else 3)
+        assert await stays.services.pausing.ask_to_hand_over(removed.node_id) == (0 if has_room else 3)
         names = stays.name, "third", removed.name
         assert [has(stays, f"text of {each}") for each in names] == [has_room] * 3
         assert [has(removed, f"text of {each}") for each in names] == [not has_room, not has_room, True]
@@ -261,10 +265,10 @@ async def test_the_owner_outlasts_a_takeover_and_restarts(autojump_clock: MockCl
     async with mesh_of(2) as cluster:
         sender, other = cluster.nodes
         await upload(sender, "file")
-        assert await sender.serving.batches.only_here() == []
+        assert await sender.services.batches.only_here() == []
         cluster.kill(sender)
-        await cluster.until(lambda: other.serving.batches.store.get("file").is_origin)
-        assert len(await other.serving.batches.only_here()) == 1
+        await cluster.until(lambda: other.services.batches.store.get("file").is_origin)
+        assert len(await other.services.batches.only_here()) == 1
         cluster.kill(other)
         shutil.rmtree(sender.home / "batches")
         nodes = await restart_all(cluster, sender, other)
@@ -286,7 +290,7 @@ async def as_of_0_9_0(
     """End an agent, and rewrite its home as that release would have it: each copy's epoch, origin and `cleared_at`."""
     cluster.kill(node)
     await node.ended.wait()
-    with closing(sqlite3.connect(node.serving.batches.store.database.path)) as file, file:
+    with closing(sqlite3.connect(node.services.batches.store.database.path)) as file, file:
         file.execute("PRAGMA user_version = 1")
         for name, (epoch, origin, cleared_at) in copies.items():
             state = msgspec.msgpack.decode(
@@ -336,7 +340,7 @@ async def test_what_a_clear_of_0_9_0_has_deleted_does_not_return_and_a_new_clear
         await as_of_0_9_0(cluster, cleared, {}, clear=1000)
         shutil.rmtree(cleared.home / "batches")
         cleared = await cluster.restart(cleared)
-        await cleared.serving.cache.clear("", None)  # this rewrites the rules before the other laptop has seen them
+        await cleared.services.cache.clear("", None)  # this rewrites the rules before the other laptop has seen them
         cluster.kill(cleared)
         away = await cluster.restart(away)
         await upload(away, "new")
@@ -349,18 +353,18 @@ async def test_what_a_clear_of_0_9_0_has_deleted_does_not_return_and_a_new_clear
 async def test_a_running_batch_leaves_a_removed_laptop(autojump_clock: MockClock):
     async with mesh_of(2) as cluster:
         stays, removed = cluster.nodes
-        stays.serving.batches.use(worker := _IdleWorker())
-        removed.serving.batches.use(worker)
-        copy = removed.serving.batches.start(
+        stays.services.batches.use(worker := _IdleWorker())
+        removed.services.batches.use(worker)
+        copy = removed.services.batches.start(
             RequestHeader(SessionId("batch"), "batch", "guest", "", 3600, 3600),
             {"input": [value_of(b"guest's rows")]},
             None,
             is_copied=True,
             event=b"head",
         )
-        await removed.serving.batches.until_copied(copy, 10)
-        assert await stays.serving.pausing.ask_to_hand_over(removed.node_id) == 0
-        assert stays.serving.batches.store.get("batch").is_origin
+        await removed.services.batches.until_copied(copy, 10)
+        assert await stays.services.pausing.ask_to_hand_over(removed.node_id) == 0
+        assert stays.services.batches.store.get("batch").is_origin
         assert not has(removed, "guest's rows")
 
 
@@ -381,10 +385,10 @@ async def test_a_full_deputy_is_replaced_or_the_only_copy_is_reported(autojump_c
             assert has(other, f"text of file{number}")
         database = fill_disk(other)
         await upload(origin, "only")
-        await cluster.until(lambda: origin.serving.this_node.own_card().warning_topic == WarningTopic.ONE_COPY)
-        assert "no other laptop has room" in origin.serving.this_node.own_card().warning
+        await cluster.until(lambda: origin.services.this_node.own_card().warning_topic == WarningTopic.ONE_COPY)
+        assert "no other laptop has room" in origin.services.this_node.own_card().warning
         del database.write
-        await cluster.until(lambda: not origin.serving.this_node.own_card().warning, 120)
+        await cluster.until(lambda: not origin.services.this_node.own_card().warning, 120)
         assert has(other, "text of only")
 
 
@@ -393,8 +397,8 @@ async def test_a_file_stays_deleted_if_only_its_tombstone_was_saved(autojump_clo
         (node,) = cluster.nodes
         for name in ("kept", "deleted"):
             await upload(node, name)
-        data = (path := node.serving.batches.store.database.path).read_bytes()
-        await node.serving.batches.delete(node.serving.batches.store.get("deleted"))
+        data = (path := node.services.batches.store.database.path).read_bytes()
+        await node.services.batches.delete(node.services.batches.store.get("deleted"))
         cluster.kill(node)
         path.write_bytes(data)
         node = await cluster.restart(node)
@@ -406,12 +410,12 @@ async def test_a_damaged_file_is_reported_and_restored_from_the_other_laptop(aut
     async with mesh_of(2) as cluster:
         node = cluster.nodes[0]
         await upload(node, "file")
-        path, requests = node.serving.batches.store.database.path, node.serving.batches
+        path, requests = node.services.batches.store.database.path, node.services.batches
         path.write_bytes(path.read_bytes().replace(b"text of", b"text if"))
         with pytest.raises(PeerLost, match="damaged"):
             await requests.data_of(requests.store.get("file").journal.values["content"][0])
         await cluster.until(lambda: has(node, "text of file"))
-        assert node.serving.this_node.own_card().warning_topic == WarningTopic.STORED_FILES
+        assert node.services.this_node.own_card().warning_topic == WarningTopic.STORED_FILES
 
 
 async def test_one_result_file_is_erased_from_all_disks_while_the_other_stays(autojump_clock: MockClock):
@@ -419,9 +423,9 @@ async def test_one_result_file_is_erased_from_all_disks_while_the_other_stays(au
         equip(cluster, *cluster.nodes)
         await start(cluster.nodes[0], 2)
         await when_done(cluster.nodes[0], 2, "completed")
-        await cluster.nodes[0].serving.batches.delete_unseen(result_file_ids(HEADER.request_id)[0], None, 3600)
+        await cluster.nodes[0].services.batches.delete_unseen(result_file_ids(HEADER.request_id)[0], None, 3600)
         cluster.kill(cluster.nodes[0])
         await cluster.restart(cluster.nodes[0])
         for node in cluster.live():
-            assert (await node.serving.batches.find(HEADER.request_id, "")).journal.is_ended
+            assert (await node.services.batches.find(HEADER.request_id, "")).journal.is_ended
             assert not has(node, SECRET)

@@ -13,18 +13,18 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshinfer.agent.backend import ServingBackend
 from meshinfer.api.errors import headers_of, status_of
-from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.errors import MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED, StepWitness
+from meshinfer.failover.absences import STAY_SECONDS, NodeAway
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.absences import STAY_SECONDS, NodeAway
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED, StepWitness
 from meshinfer.wire.interruptions import Interruption
 from meshinfer.wire.messages import Place
 from meshinfer.wire.requests import Generated, Waiting
@@ -59,7 +59,7 @@ async def room(count: int = 2, on: Sequence[int] = (0, 1), **options: Any) -> As
 
 async def load(cluster: Cluster, model: ModelCard, on: Sequence[int]) -> None:
     layers = tuple((cluster.nodes[index].node_id, model.layer_count // len(on)) for index in on)
-    await cluster.nodes[0].serving.planner_client.load(Place(model.model_id, WORKLOAD, Constraints(layers=layers)))
+    await cluster.nodes[0].services.planner_client.load(Place(model.model_id, WORKLOAD, Constraints(layers=layers)))
     await cluster.until(lambda: all(each.state == "ready" for each in cluster.nodes[0].instances()), 120)
     await trio.sleep(1)
 
@@ -71,7 +71,7 @@ async def responding(cluster: Cluster, begin_seconds: float = 30.0) -> AsyncGene
 
     async def read() -> None:
         try:
-            async with cluster.nodes[0].serving.sessions.generate(cluster.request(PROMPT, TOKENS, 7, 900)) as events:
+            async with cluster.nodes[0].services.sessions.generate(cluster.request(PROMPT, TOKENS, 7, 900)) as events:
                 async for event in events:
                     if isinstance(event, Generated):
                         response.tokens.append(event.token_id)
@@ -98,7 +98,7 @@ async def gap(cluster: Cluster, seconds: float) -> None:
 
 
 def runners(cluster: Cluster) -> set[int]:
-    return {pid for node in cluster.live() for pid in node.serving.seats.runners.pids().values()}
+    return {pid for node in cluster.live() for pid in node.services.seats.runners.pids().values()}
 
 
 @pytest.mark.parametrize("seconds", [1.5, 4, 90])
@@ -119,10 +119,10 @@ async def test_a_gap_costs_no_weights_and_no_kv_cache(autojump_clock: MockClock,
 async def test_a_response_waits_for_a_restart(autojump_clock: MockClock, leaves: bool) -> None:
     async with room(speed=replace(SPEED, step_seconds=0.2)) as cluster:
         own, other = cluster.nodes
-        before = set(own.serving.seats.runners.pids().values())
+        before = set(own.services.seats.runners.pids().values())
         async with responding(cluster) as response:
             if leaves:
-                await other.serving.leave("restart")
+                await other.services.leave("restart")
                 await other.mesh.leave()
             cluster.kill(other)
             await trio.sleep(45)
@@ -144,7 +144,7 @@ async def test_a_model_that_ran_only_on_the_absent_node_is_awaited(autojump_cloc
         return replace(card, memory_usable_bytes=MIB) if card.name == "node0" else card
 
     async with room(on=[1], model=SMALL_MODEL, equip=equip) as cluster:
-        before, backend = runners(cluster), ServingBackend(cluster.nodes[0].serving, trio.Path)
+        before, backend = runners(cluster), ServingBackend(cluster.nodes[0].services, trio.Path)
         async with responding(cluster) as response:
             await gap(cluster, 40)
             assert [(each.name, each.awaited_by) for each in backend.members()] == [("node1", (SMALL_MODEL.model_id,))]
@@ -165,7 +165,7 @@ async def test_a_new_request_is_refused_with_the_name_of_the_node(autojump_clock
     async with room() as cluster:
         own, other = cluster.nodes
         if case == "unloaded":
-            await own.serving.planner_client.delete(own.instances()[0].instance_id)
+            await own.services.planner_client.delete(own.instances()[0].instance_id)
         disconnect(cluster, other)
         await trio.sleep(30)
         if case == "restarted":
@@ -204,7 +204,7 @@ async def test_a_node_that_would_not_help_is_not_blamed(autojump_clock: MockCloc
 
 async def test_a_gap_does_not_make_clients_shorten_their_conversations(autojump_clock: MockClock) -> None:
     async with room(model=model_card((8 * MIB,) * 4, kv_elements_per_token=2048)) as cluster:
-        usable_context = cluster.nodes[0].serving.planner_client.growth.usable_context
+        usable_context = cluster.nodes[0].services.planner_client.growth.usable_context
         before = await usable_context(cluster.model.model_id)
         await gap(cluster, 10)
         assert await usable_context(cluster.model.model_id) == before
@@ -225,7 +225,7 @@ async def test_an_unload_during_the_gap_is_not_undone_by_the_return(autojump_clo
         node = cluster.nodes[through]
         disconnect(cluster, node)
         await trio.sleep(10)
-        await node.serving.planner_client.delete(node.instances()[0].instance_id)
+        await node.services.planner_client.delete(node.instances()[0].instance_id)
         await gap(cluster, 30)
         await trio.sleep(15)
         assert (node.instances(), runners(cluster)) == ((), set())
@@ -236,7 +236,7 @@ async def test_an_unload_ends_the_wait(autojump_clock: MockClock) -> None:
         own, other = cluster.nodes
         cluster.stop(other)
         await trio.sleep(10)
-        await own.serving.planner_client.delete(own.instances()[0].instance_id)
+        await own.services.planner_client.delete(own.instances()[0].instance_id)
     assert isinstance(response.error, Refused)
 
 
@@ -269,7 +269,7 @@ async def test_another_model_is_evicted_only_for_a_long_gap(autojump_clock: Mock
         own, evictions = cluster.nodes[0], list[bool]()
         for seconds in (10, 40, 10):
             for instance in own.instances():
-                await own.serving.planner_client.delete(instance.instance_id)
+                await own.services.planner_client.delete(instance.instance_id)
             await trio.sleep(STAY_SECONDS)
             await load(cluster, cluster.model, (0, 1))
             await load(cluster, OTHER, [2])
@@ -277,5 +277,5 @@ async def test_another_model_is_evicted_only_for_a_long_gap(autojump_clock: Mock
                 await gap(cluster, seconds)
             assert response.is_right
             await cluster.settle()
-            evictions.append(not own.serving.this_node.instances_of(OTHER.model_id))
+            evictions.append(not own.services.this_node.instances_of(OTHER.model_id))
         assert evictions == [False, True, False]

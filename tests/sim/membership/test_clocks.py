@@ -12,8 +12,8 @@ import time
 import pytest
 import trio
 
-from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks, shared_time
-from meshinfer.testing.network import SimNetwork
+from meshinfer.extras.simulator.clocks import NodeClocks, later_clock, separate_clocks, shared_time
+from meshinfer.extras.simulator.network import SimNetwork
 from tests import slow_except
 from tests.tools.chaos import HOUR_SECONDS, scenarios
 from tests.tools.chaos_simulation import play

@@ -15,15 +15,15 @@ from trio.testing import MockClock
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ticks import Dormancy, begin_ticks
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.machine.usable_memory import UsableMemory
 from meshinfer.mesh.announcement import SETTLE_SECONDS
 from meshinfer.mesh.membership import Membership
 from meshinfer.mesh.membership_driver import MembershipDriver
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.machine.usable_memory import UsableMemory
-from meshinfer.serving.seats.backups import BACK_OFF_SECONDS
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
+from meshinfer.seats.standbys import BACK_OFF_SECONDS
 from meshinfer.wire.messages import Place
 from tests.sim.failover.test_waiting import PROMPT, room
 
@@ -33,7 +33,7 @@ SOON = {"dormant_after_seconds": 8.0}
 
 
 def is_dormant(node: SimNode) -> bool:
-    return node.serving.this_node.dormancy.is_dormant
+    return node.services.this_node.dormancy.is_dormant
 
 
 async def become_dormant(cluster: Cluster) -> None:
@@ -86,12 +86,12 @@ async def test_no_plan_uses_memory_that_was_taken_while_the_mesh_was_dormant(
     autojump_clock: MockClock, asker: int
 ) -> None:
     async with Cluster(random.Random(1), speed=SPEED, settings=SOON).running(2) as cluster:
-        node, available = cluster.nodes[1].serving.this_node, [48 * MIB]
+        node, available = cluster.nodes[1].services.this_node, [48 * MIB]
         settings = replace(node.settings, memory_reserve=0.0)
         memory = UsableMemory(settings, node.own_card, node.announce, list, available=lambda: available[0], held=int)
         await run_in(cluster.nodes[1], memory.run)
         await become_dormant(cluster)
-        planner, model_id = cluster.nodes[asker].serving.planner, cluster.model.model_id
+        planner, model_id = cluster.nodes[asker].services.planner, cluster.model.model_id
         assert (await planner.preview(model_id, WORKLOAD, Constraints())).plans
         await become_dormant(cluster)
         available[0] = MIB
@@ -136,12 +136,12 @@ async def test_a_dormant_node_that_was_declared_dead_resumes(autojump_clock: Moc
 async def test_replicas_stay_connected_in_a_dormant_mesh(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "meshinfer.serving.caches.replica")
+    caplog.set_level("INFO", "meshinfer.failover.replicas.replica")
     async with room(3, settings=SOON) as cluster:
         await cluster.ask(cluster.nodes[0], cluster.request(PROMPT, 2, 7))
         await become_dormant(cluster)
         await trio.sleep(100)
-        assert any(node.serving.this_node.own_card().replicas for node in cluster.nodes)
+        assert any(node.services.this_node.own_card().replicas for node in cluster.nodes)
     assert not caplog.records
 
 
@@ -161,7 +161,7 @@ async def test_a_dormant_mesh_learns_of_a_crashed_standby_and_restarts_it_on_tim
         holder, backup = cluster.nodes
 
         def is_listed() -> bool:
-            card = holder.serving.this_node.mesh.topology().by_id[backup.node_id]
+            card = holder.services.this_node.mesh.topology().by_id[backup.node_id]
             return any(each.is_loaded for each in card.backups)
 
         await cluster.until(is_listed)
@@ -180,7 +180,7 @@ async def test_a_lost_announcement_only_delays_the_wake(
 ) -> None:
     async with dormant() as cluster:
         monkeypatch.setattr(cluster.network, "flood", lambda _author, _payload: None)
-        cluster.nodes[0].serving.this_node.dormancy.note_activity()
+        cluster.nodes[0].services.this_node.dormancy.note_activity()
         await cluster.until(lambda: not any(map(is_dormant, cluster.nodes)), 7)
 
 
@@ -212,7 +212,7 @@ async def test_a_mesh_with_a_node_that_is_never_idle_stays_awake(autojump_clock:
     """A node of an earlier release is such a node."""
     async with room(3, settings=SOON) as cluster:
         for _ in range(6):
-            cluster.nodes[2].serving.this_node.dormancy.note_activity()
+            cluster.nodes[2].services.this_node.dormancy.note_activity()
             await trio.sleep(5)
             assert not any(map(is_dormant, cluster.nodes))
-        assert cluster.nodes[0].serving.this_node.own_card().is_idle
+        assert cluster.nodes[0].services.this_node.own_card().is_idle

@@ -9,9 +9,9 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ticks import own_dormancy
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.mesh import membership_driver
 from meshinfer.mesh.standstills import Standstills
-from meshinfer.testing.cluster import Cluster, SimNode
 from tests.sim.whole_agents import simulate
 
 
@@ -63,7 +63,7 @@ def test_a_loss_is_remembered_with_its_cause(cause: str, monkeypatch: pytest.Mon
             ben = await cluster.restart(ben)
         else:
             await stop_for(cluster, ben, 20)
-            sleeper = ben.serving.this_node.dormancy
+            sleeper = ben.services.this_node.dormancy
             monkeypatch.setattr(membership_driver, "suspended_seconds", lambda: 20.0 * (own_dormancy() is sleeper))
         await trio.sleep(15)
         assert causes(ada) == [(cause, False)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from meshinfer.testing.network import SimNetwork
+from meshinfer.extras.simulator.network import SimNetwork
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 
 STALE, TAKEN, VPN = "192.168.1.20:7000", "192.168.2.20:7000", "100.64.0.7:7000"

@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, PlacementId
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.network import SimNetwork
 from meshinfer.mesh.announcement import SETTLE_SECONDS, sign
 from meshinfer.mesh.dial_plan import OLD_AFTER_SECONDS, OLD_WAIT_SECONDS
 from meshinfer.mesh.mesh import Mesh
-from meshinfer.testing.cards import node_card
-from meshinfer.testing.network import SimNetwork
 from meshinfer.topology.card import SeatReport
 from meshinfer.wire.codec import encode
 from tests import slow_except

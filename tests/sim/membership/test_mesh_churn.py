@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.network import SimNetwork
 from meshinfer.mesh.announcement import PERIOD_SECONDS
-from meshinfer.testing.network import SimNetwork
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation, simulated_mesh, simulation
 
 STOPPED_SECONDS = 2.6

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import random
 
-from meshinfer.serving.records.registry import ReplicatedRegistry
-from meshinfer.testing.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.node.records.registry import ReplicatedRegistry
 from meshinfer.wire.model_records import OWN, ModelRecord, ModelSettings
 from tests.sim.whole_agents import simulate
 
 
 def registry(node: SimNode) -> ReplicatedRegistry:
-    assert node.serving.registry is not None
-    return node.serving.registry
+    assert node.services.registry is not None
+    return node.services.registry
 
 
 def own(name: str, system: str) -> ModelRecord:

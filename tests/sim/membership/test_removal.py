@@ -14,9 +14,9 @@ import pytest
 import trio
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
 from meshinfer.transport.mesh_key import MeshKey, key_of, store_roster
 from meshinfer.wire.codec import PROTOCOL_VERSION, encode
 from meshinfer.wire.messages import VIEW_DIGESTS
@@ -52,7 +52,7 @@ def ids(nodes: Sequence[SimNode]) -> list[str]:
 
 
 async def remove(through: SimNode, node: SimNode) -> frozenset[str]:
-    await through.serving.pausing.ask_to_hand_over(node.node_id)
+    await through.services.pausing.ask_to_hand_over(node.node_id)
     return await through.roster.remove([node.node_id])
 
 
@@ -82,7 +82,7 @@ async def test_a_response_outlasts_the_removal_of_its_node(autojump_clock) -> No
         await place_on(cluster, origin, (first, removed, last))
 
         async def hand_over_and_remove() -> None:
-            await origin.serving.pausing.ask_to_hand_over(removed.node_id)
+            await origin.services.pausing.ask_to_hand_over(removed.node_id)
             (instance,) = origin.instances()
             assert (instance.state, removed.node_id in instance.placement.node_ids) == ("ready", False)
             await origin.roster.remove([removed.node_id])
@@ -95,7 +95,7 @@ async def test_a_response_outlasts_the_removal_of_its_node(autojump_clock) -> No
         await assert_one_mesh(cluster, (origin, first, last, spare), [removed])
         assert all(each.node_id != removed.node_id for each in origin.mesh.members())
         assert removed.block_store.size_bytes == 0
-        assert not removed.serving.this_node.is_draining, "it serves its owner alone"
+        assert not removed.services.this_node.is_draining, "it serves its owner alone"
 
 
 async def test_a_laptop_of_another_protocol_is_away_until_its_update_applies_a_removal(autojump_clock) -> None:
@@ -110,7 +110,7 @@ async def test_a_laptop_of_another_protocol_is_away_until_its_update_applies_a_r
         await trio.sleep(30)
         assert (first.sees(), waiting.sees()) == ({first.node_id}, {waiting.node_id, removed.node_id})
         assert waiting.roster.of_other_protocols == {first.node_id}
-        assert not any(each.serving.this_node.own_card().warning for each in (first, waiting))
+        assert not any(each.services.this_node.own_card().warning for each in (first, waiting))
 
         cluster.kill(waiting)
         cluster.network.protocols[waiting.node_id] = PROTOCOL_VERSION + 1
@@ -176,7 +176,7 @@ async def test_a_stale_member_gets_no_reply_before_it_has_dropped_the_removed_no
         await stale.transport.call(first.node_id, VIEW_DIGESTS, b"", 5)
         assert first.transport.keyring.stale == {}
         assert removed.node_id not in stale.transport.peers()
-        await cluster.until(lambda: removed.serving.this_node.own_card().warning_topic == WarningTopic.REMOVED)
+        await cluster.until(lambda: removed.services.this_node.own_card().warning_topic == WarningTopic.REMOVED)
 
 
 async def test_a_roster_in_anothers_name_is_refused(autojump_clock) -> None:
@@ -282,7 +282,7 @@ async def test_a_laptop_that_knows_of_its_removal_removes_nobody(autojump_clock)
         ada = await cluster.restart(ada)
         ada.mesh.invite(cleo.transport.addresses())
         await assert_one_mesh(cluster, [ada, cleo], [ben])
-        assert ben.serving.this_node.own_card().warning_topic == WarningTopic.REMOVED
+        assert ben.services.this_node.own_card().warning_topic == WarningTopic.REMOVED
 
 
 async def test_a_removal_by_a_removed_laptop_marks_no_member(autojump_clock) -> None:
@@ -421,7 +421,7 @@ async def test_no_model_waits_for_a_removed_laptop(autojump_clock) -> None:
         first, _, lost = cluster.nodes
         await cluster.ask(first, cluster.request((5,), 2))
         cluster.stop(lost)
-        waits = first.serving.planner.node_waits
+        waits = first.services.planner.node_waits
         await cluster.until(lambda: lost.node_id in waits.awaited())
         await remove(first, lost)
         assert waits.awaited() == {}

@@ -9,11 +9,11 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import NodeId
-from meshinfer.serving.placement.leasing import NEWS_SECONDS
-from meshinfer.serving.seats.blocked_paths import BLOCKED_SECONDS
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import DIAL_SECONDS
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import DIAL_SECONDS
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.node.blocked_paths import BLOCKED_SECONDS
+from meshinfer.placement.leasing import NEWS_SECONDS
 from tests import slow_except
 from tests.sim.whole_agents import three_of
 
@@ -73,13 +73,13 @@ async def test_new_instance_avoids_blocked_paths(autojump_clock: trio.testing.Mo
         bad = holders(cluster.nodes[0])[1]
         origin = next(node for node in cluster.nodes if node.node_id != bad)
         (instance,) = origin.instances()
-        await origin.serving.planner.delete(instance)
+        await origin.services.planner.delete(instance)
         await cluster.until(lambda: not origin.instances())
         cluster.network.block_channels([bad], [node.node_id for node in cluster.nodes if node.node_id != bad])
         await ask(cluster, origin)
         assert bad not in holders(origin)
         (instance,) = origin.instances()
-        await origin.serving.planner.delete(instance)
+        await origin.services.planner.delete(instance)
         await cluster.until(lambda: not origin.instances())
         await ask(cluster, origin)
         assert bad not in holders(origin)
@@ -208,9 +208,9 @@ async def test_hand_over_avoids_nodes_with_blocked_channels(autojump_clock: trio
         bad = next(node for node in cluster.nodes if node.node_id not in before)
         for node in (first, last):
             with node.clocks.worn():
-                node.serving.this_node.blocked_paths.unanswered(bad.node_id, trio.current_time())
+                node.services.this_node.blocked_paths.unanswered(bad.node_id, trio.current_time())
         await trio.sleep(3)  # until their cards show it
-        await leaver.serving.leave("its user wants to go")
+        await leaver.services.leave("its user wants to go")
         assert not {bad.node_id, leaver.node_id} & set(holders(first))
 
 
@@ -224,7 +224,7 @@ async def test_requests_that_cannot_be_placed_fail_in_parallel(autojump_clock: t
         assert lost is not None
         cluster.kill(lost)
         with first.clocks.worn():
-            first.serving.this_node.blocked_paths.unanswered(second.node_id, trio.current_time())
+            first.services.this_node.blocked_paths.unanswered(second.node_id, trio.current_time())
         await trio.sleep(5)
         begun = trio.current_time()
 

@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.network import SimNetwork
-from meshinfer.testing.witness import NODE_BYTES, SPEED
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.network import SimNetwork
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
 from tests.sim.simulated_mesh import SimulatedMesh, run_simulation
 from tests.sim.whole_agents import simulate
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshinfer.mesh.mesh import RETURN_SECONDS
-from meshinfer.serving.reachability import report_unanswered_dial
+from meshinfer.node.reachability import report_unanswered_dial
 from tests import slow_except
 from tests.sim.whole_agents import three_of
 from tests.tools.chaos import Scenario, firewall_scenarios
@@ -39,7 +39,7 @@ async def test_a_relayed_link_is_slower_and_survives_its_relay(autojump_clock: t
 async def test_a_dial_during_an_absence_marks_no_path_as_blocked(autojump_clock: trio.testing.MockClock) -> None:
     async with three_of(2) as cluster:
         one, other = cluster.nodes
-        this_node = one.serving.this_node
+        this_node = one.services.this_node
         cluster.network.cut([one.node_id], [other.node_id])
         await trio.sleep(20)
         cluster.network.heal()

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
 from meshinfer.mesh.links.prober import ARRIVALS_APART_SECONDS
 from meshinfer.planning.workload import Constraints
-from meshinfer.testing.cluster import WORKLOAD, Cluster
 from meshinfer.topology.speed import LinkSpeed
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import simulate
@@ -28,7 +28,7 @@ def test_frames_update_only_the_link_from_their_sender() -> None:
             return {pair: known[pair].bandwidth_bytes_per_second for pair in pairs if pair in known}
 
         await cluster.until(lambda: len(rates()) == len(pairs) and all(rates().values()), 60)
-        placed = await origin.serving.planner.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        placed = await origin.services.planner.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         await cluster.until(lambda: [each.state for each in origin.instances()] == ["ready"])
         first, second = placed.placement.node_ids
         (receiver,) = cluster.fabric.runners_of(second)

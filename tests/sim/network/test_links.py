@@ -17,6 +17,10 @@ from trio.testing import MockClock
 
 from meshinfer.base.ids import NodeId
 from meshinfer.config import PROBE_BYTES_PER_HOUR
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.network import SimNetwork, SimTransport
+from meshinfer.extras.simulator.phantoms import asymmetric_uplinks, forty_sites
+from meshinfer.extras.simulator.probes import SimProbes, Truth
 from meshinfer.mesh.announcement import sign
 from meshinfer.mesh.gossip import MAX_ANNOUNCED_LINKS, Gossip
 from meshinfer.mesh.links.far_links import MAX_WANTED, FarLinks
@@ -25,10 +29,6 @@ from meshinfer.mesh.links.prober import FAILOVER_SECONDS, LinkProber
 from meshinfer.mesh.neighbours import most_wanted, wanted
 from meshinfer.mesh.own_card import OwnCard
 from meshinfer.mesh.view import View
-from meshinfer.testing.cards import node_card
-from meshinfer.testing.network import SimNetwork, SimTransport
-from meshinfer.testing.phantoms import asymmetric_uplinks, forty_sites
-from meshinfer.testing.probes import SimProbes, Truth
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link

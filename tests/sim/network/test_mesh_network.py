@@ -9,7 +9,7 @@ import trio
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, Refused
 from meshinfer.base.ids import NodeId
-from meshinfer.testing.network import SimNetwork, SimTransport
+from meshinfer.extras.simulator.network import SimNetwork, SimTransport
 from meshinfer.transport.base import GossipReceived, PeerConnected, PeerDisconnected, Transport
 
 

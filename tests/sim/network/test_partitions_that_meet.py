@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 import trio
 
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.exact_answers import exact_answer
 from tests.sim.whole_agents import three_of
 
 WORKLOAD = Workload(context_tokens=1024, concurrency=1)

@@ -11,15 +11,15 @@ import trio
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.planning.capacity.memory import seat_memory
 from meshinfer.planning.capacity.room import checked
 from meshinfer.planning.companions.auto_draft import priced, suitable_drafts, with_auto_draft
 from meshinfer.planning.model_card import EmbedderCard, LayerCard, ModelCard, MtpCard, TensorBytes, with_draft
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.workload import Constraints
-from meshinfer.testing.cards import model_card, node_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
@@ -55,7 +55,7 @@ async def served(cluster: Cluster, tokens: int = 2, **how: Any) -> Placement:
 
 
 def runners(cluster: Cluster) -> set[int]:
-    return {pid for node in cluster.live() for pid in node.serving.seats.runners.pids().values()}
+    return {pid for node in cluster.live() for pid in node.services.seats.runners.pids().values()}
 
 
 def test_sizes_count_by_the_bytes_that_a_token_reads() -> None:
@@ -81,7 +81,7 @@ def test_sizes_count_by_the_bytes_that_a_token_reads() -> None:
 )
 def test_plans_and_requests_get_the_same_source(cluster: Cluster, draft: str, mtp: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        preview = await cluster.nodes[0].serving.planner.preview(LARGE.model_id, WORKLOAD, Constraints())
+        preview = await cluster.nodes[0].services.planner.preview(LARGE.model_id, WORKLOAD, Constraints())
         for each in (preview.plans[0].placement, await served(cluster)):
             assert (each.as_run.draft, each.as_run.mtp, each.draft, len(each.seats)) == (draft, mtp, "", 2)
 
@@ -91,9 +91,11 @@ def test_plans_and_requests_get_the_same_source(cluster: Cluster, draft: str, mt
 @pytest.mark.parametrize("speculates", [True, False])
 def test_the_setting_also_stops_a_named_draft_model(speculates: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        serving = cluster.nodes[0].serving
-        await serving.planner_client.load(Place(LARGE.model_id, replace(WORKLOAD, draft=SMALL.model_id), Constraints()))
-        async with serving.sessions.generate(cluster.request((1, 2), 40)) as events:
+        services = cluster.nodes[0].services
+        await services.planner_client.load(
+            Place(LARGE.model_id, replace(WORKLOAD, draft=SMALL.model_id), Constraints())
+        )
+        async with services.sessions.generate(cluster.request((1, 2), 40)) as events:
             counts = [each.drafts async for each in events if isinstance(each, Generated) and each.drafts]
         assert any(each.proposed for each in counts) == speculates
 
@@ -165,8 +167,8 @@ def test_it_goes_before_a_model_is_evicted() -> None:
 
 
 def test_a_load_waits_for_the_freed_draft_and_not_for_a_fixed_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshinfer.serving.placement.eviction.NEWS_SECONDS", 1000.0)
-    monkeypatch.setattr("meshinfer.serving.placement.eviction.ANNOUNCE_SECONDS", 1000.0, raising=False)
+    monkeypatch.setattr("meshinfer.placement.eviction.NEWS_SECONDS", 1000.0)
+    monkeypatch.setattr("meshinfer.placement.eviction.ANNOUNCE_SECONDS", 1000.0, raising=False)
     other = named("other", 2000)
 
     async def scenario(cluster: Cluster) -> None:
@@ -179,7 +181,7 @@ def test_a_load_waits_for_the_freed_draft_and_not_for_a_fixed_time(monkeypatch: 
 
 def test_a_load_does_not_wait_for_a_long_copy() -> None:
     async def scenario(cluster: Cluster) -> None:
-        here, there = (node.serving.this_node for node in cluster.nodes)
+        here, there = (node.services.this_node for node in cluster.nodes)
         large, small = here.own_card().models
         here.announce(models=(large,))
         there.announce(models=(replace(small, file_bytes=GIB),), memory_usable_bytes=0)
@@ -214,9 +216,9 @@ def test_switching_speculation_on_brings_the_draft_model_back(mib: int, restarte
 def test_losing_a_node_without_speculation_keeps_the_other_runner() -> None:
     async def scenario(cluster: Cluster) -> None:
         nodes = tuple((node.node_id, 4) for node in cluster.nodes[:2])
-        await cluster.nodes[0].serving.planner_client.load(Place(LARGE.model_id, WORKLOAD, Constraints(layers=nodes)))
+        await cluster.nodes[0].services.planner_client.load(Place(LARGE.model_id, WORKLOAD, Constraints(layers=nodes)))
         await served(cluster)
-        own = set(cluster.nodes[0].serving.seats.runners.pids().values())
+        own = set(cluster.nodes[0].services.seats.runners.pids().values())
         cluster.kill(cluster.nodes[1])
         await served(cluster)
         assert own <= runners(cluster)

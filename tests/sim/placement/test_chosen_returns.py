@@ -13,10 +13,10 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.planning.workload import Constraints
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.witness import SPEED
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 from tests.sim.failover.test_disk_failover import RETURN_SECONDS, ask, is_split, placement
@@ -40,10 +40,10 @@ async def choose(cluster: Cluster, at: int = 0, **constraints: Any) -> Placement
     """Load the model through a node, by default with two layers on the second."""
     constraints = constraints or {"layers": ((cluster.nodes[1].node_id, 2),)}
     request = Place(cluster.model.model_id, WORKLOAD, Constraints(**constraints), replaces=True, is_fixed=True)
-    serving = cluster.nodes[at].serving
-    chosen = (await serving.planner_client.load(request)).placement
-    await serving.chosen_returns.choices.placed(request, chosen)
-    await serving.chosen_returns.choices.remember(request)
+    services = cluster.nodes[at].services
+    chosen = (await services.planner_client.load(request)).placement
+    await services.chosen_returns.choices.placed(request, chosen)
+    await services.chosen_returns.choices.remember(request)
     await cluster.until(lambda: is_split(cluster, chosen), 60)
     await trio.sleep(3)
     return chosen
@@ -57,7 +57,7 @@ async def lose(cluster: Cluster, how: str = "lost") -> None:
 
 
 def report(cluster: Cluster) -> str:
-    return " ".join(each.text for each in cluster.nodes[0].serving.chosen_returns.reports())
+    return " ".join(each.text for each in cluster.nodes[0].services.chosen_returns.reports())
 
 
 @pytest.mark.parametrize(("how", "at"), [("lost", 0), pytest.param("killed", 1, marks=pytest.mark.slow), ("paused", 1)])
@@ -66,16 +66,16 @@ async def test_chosen_layers_come_back_during_a_response(autojump_clock: MockClo
         chosen, other = await choose(cluster, at), cluster.nodes[1]
         await lose(cluster, how)
         plain_load = Place(cluster.model.model_id, WORKLOAD, Constraints())
-        await cluster.nodes[0].serving.chosen_returns.choices.remember(plain_load)
+        await cluster.nodes[0].services.chosen_returns.choices.remember(plain_load)
         assert "returns to the placement that you chose when" in report(cluster)
         if how == "lost":
             cluster.resume(other)
         elif how == "paused":
-            await other.serving.pausing.resume()
+            await other.services.pausing.resume()
         else:
             await cluster.restart(other)
         await trio.sleep(5)
-        (announced,) = cluster.nodes[0].serving.chosen_returns.reports()
+        (announced,) = cluster.nodes[0].services.chosen_returns.reports()
         await trio.sleep(announced.seconds - 6)
         async with responding(cluster) as response:
             assert not is_split(cluster, chosen)
@@ -105,10 +105,10 @@ async def test_a_returning_node_does_not_undo_a_later_load(autojump_clock: MockC
         if chooses_again:
             await choose(cluster, nodes=(own.node_id,))
         else:
-            await own.serving.chosen_returns.choices.forget(cluster.model.model_id)
+            await own.services.chosen_returns.choices.forget(cluster.model.model_id)
         other = await cluster.restart(other)
         await trio.sleep(RETURN_SECONDS)
-        assert (placement(cluster).node_ids, other.serving.chosen_returns.reports()) == ((own.node_id,), [])
+        assert (placement(cluster).node_ids, other.services.chosen_returns.reports()) == ((own.node_id,), [])
 
 
 async def test_a_choice_outlasts_a_restart_of_all_nodes(autojump_clock: MockClock) -> None:
@@ -130,8 +130,8 @@ async def test_the_return_waits_for_memory(autojump_clock: MockClock) -> None:
         chosen, other = await choose(cluster), cluster.nodes[1]
         await lose(cluster, "killed")
         other = await cluster.restart(other)
-        other.serving.this_node.announce(memory_usable_bytes=MIB)
+        other.services.this_node.announce(memory_usable_bytes=MIB)
         await trio.sleep(RETURN_SECONDS)
         assert "if the laptops have room for it" in report(cluster)
-        other.serving.this_node.announce(memory_usable_bytes=400 * MIB)
+        other.services.this_node.announce(memory_usable_bytes=400 * MIB)
         await cluster.until(lambda: is_split(cluster, chosen), 30)

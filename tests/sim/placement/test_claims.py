@@ -13,11 +13,11 @@ import trio
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.units import MIB
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_embedder import embedder_card, exact_vectors
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_embedder import embedder_card, exact_vectors
 from meshinfer.wire.embeddings import EmbedderInput, EmbedRequest
 from meshinfer.wire.records import BATCH_PRIORITY
 from tests.sim.whole_agents import simulate
@@ -122,7 +122,7 @@ def test_equal_priorities_take_turns() -> None:
 @pytest.mark.parametrize(("busy", "waited_turns"), [(ORDINARY, 6), (CHAT, 12)])
 def test_a_batch_does_not_starve(busy: int, waited_turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
     turn_seconds = 96 / waited_turns  # ordinary responses must end within a quarter of a turn
-    monkeypatch.setattr("meshinfer.serving.placement.claims._TURN_SECONDS", (turn_seconds, turn_seconds))
+    monkeypatch.setattr("meshinfer.placement.claims._TURN_SECONDS", (turn_seconds, turn_seconds))
 
     async def scenario(nursery: trio.Nursery) -> None:
         for _ in range(2):
@@ -137,7 +137,7 @@ def test_a_batch_does_not_starve(busy: int, waited_turns: int, monkeypatch: pyte
 
 def test_a_batch_that_waits_for_a_long_response_holds_others_back_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
     turn_seconds = 4
-    monkeypatch.setattr("meshinfer.serving.placement.claims._TURN_SECONDS", (turn_seconds, turn_seconds))
+    monkeypatch.setattr("meshinfer.placement.claims._TURN_SECONDS", (turn_seconds, turn_seconds))
 
     async def scenario(nursery: trio.Nursery) -> None:
         nursery.start_soon(household.answer, 0, A, ORDINARY, 200)
@@ -172,7 +172,7 @@ def test_embeddings_give_way_and_keep_their_vectors() -> None:
 
     async def index() -> None:
         request = EmbedRequest(SessionId("e" * 32), EMBEDDER.model_id, inputs, priority=FLEX)
-        assert await household.nodes[0].serving.sessions.embed(request) == exact_vectors(inputs)
+        assert await household.nodes[0].services.sessions.embed(request) == exact_vectors(inputs)
         done.append("index")
 
     async def scenario(nursery: trio.Nursery) -> None:

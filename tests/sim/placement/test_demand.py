@@ -12,13 +12,13 @@ import trio
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.placement import demand
+from meshinfer.placement.demand import LOOK_SECONDS
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.placement import demand
-from meshinfer.serving.placement.demand import LOOK_SECONDS
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.engine import Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
 from tests.sim.whole_agents import SMALL_MODEL, place, simulate
 
 pytestmark = pytest.mark.ci
@@ -67,7 +67,7 @@ def test_the_mesh_becomes_dormant_only_after_an_extra_instance_is_freed(monkeypa
                 request = cluster.request((number,), tokens=250, workload=ONE_PLACE, deadline_seconds=300)
                 clients.start_soon(cluster.ask, first, request)
         assert len(first.instances()) == 2
-        await cluster.until(lambda: any(node.serving.this_node.dormancy.is_dormant for node in cluster.nodes), 90)
+        await cluster.until(lambda: any(node.services.this_node.dormancy.is_dormant for node in cluster.nodes), 90)
         assert len(first.instances()) == 1
 
     simulate(cluster(dormant_after_seconds=8.0), scenario, 2)
@@ -155,8 +155,8 @@ def test_the_latest_request_says_how_long_an_idle_model_stays() -> None:
         first, second = cluster.nodes
         await place(cluster, first, first, ONE_PLACE)
         for seconds in (5.0, 1e10, 20.0):  # the longer one replaces the shorter one
-            assert second.serving.demand is not None
-            await second.serving.demand.keep_loaded(SMALL_MODEL.model_id, seconds)
+            assert second.services.demand is not None
+            await second.services.demand.keep_loaded(SMALL_MODEL.model_id, seconds)
             await trio.sleep(4)
         assert len(second.instances()) == 1
         await trio.sleep(10)

@@ -12,12 +12,12 @@ import trio
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
 from tests.sim.caches.test_pool_growth import SMALL_POOL, answers, placement
@@ -65,9 +65,9 @@ def test_an_idle_model_is_evicted_for_its_vram() -> None:
 def test_a_forced_engine_outlasts_a_repair_and_a_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
         ask = Place(MODEL.model_id, SMALL_POOL, Constraints(engine="llama"))
-        placed = await cluster.nodes[0].serving.planner_client.load(ask)
+        placed = await cluster.nodes[0].services.planner_client.load(ask)
         holder, origin = sorted(cluster.nodes, key=lambda node: node.node_id not in placed.placement.node_ids)
-        await origin.serving.planner_client.loads.remember(ask)
+        await origin.services.planner_client.loads.remember(ask)
         cluster.kill(holder)
         assert await answers(cluster, origin, 100, 3)
         assert (placement(origin).engines, placement(origin).node_ids) == (("llama",), (origin.node_id,))
@@ -88,8 +88,8 @@ def test_a_busy_model_moves_to_a_gpu_once_that_is_measured() -> None:
         (node,) = cluster.nodes
         assert await answers(cluster, node, 10, 3, Workload(256, 1))
         assert placement(node).engines == ("mlx",)
-        first, second = node.serving.this_node.own_card().devices
-        node.serving.this_node.announce(devices=(first, replace(second, speeds=speeds(300, 9000, "q4g64"))))
+        first, second = node.services.this_node.own_card().devices
+        node.services.this_node.announce(devices=(first, replace(second, speeds=speeds(300, 9000, "q4g64"))))
         while placement(node).engines == ("mlx",) and trio.current_time() < 120:
             assert await answers(cluster, node, 10, 240, Workload(256, 1))
         assert placement(node).seats[0].offload.gpu_layers == 4
@@ -105,8 +105,8 @@ def test_experts_go_to_the_disk_last_and_only_if_allowed() -> None:
         (node,) = cluster.nodes
         ask = Place(model.model_id, Workload(256, 1), Constraints())
         with pytest.raises(NoRoom, match="It would run with --experts-on-disk"):
-            await node.serving.planner_client.load(ask)
-        await node.serving.planner_client.load(replace(ask, constraints=Constraints(disk_experts="last")))
+            await node.services.planner_client.load(ask)
+        await node.services.planner_client.load(replace(ask, constraints=Constraints(disk_experts="last")))
         assert await answers(cluster, node, 100, 3)
         assert placement(node).seats[0].offload.disk_expert_layers == 2
 

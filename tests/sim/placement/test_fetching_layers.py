@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from meshinfer.base.errors import CorruptModel
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.this_node import ThisNode
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.engine import FakeSpeed
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import simulate
@@ -54,7 +54,7 @@ def cluster() -> Cluster:
 
 
 async def place(cluster: Cluster) -> None:
-    await cluster.nodes[0].serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+    await cluster.nodes[0].services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
 
 
 def runners(cluster: Cluster) -> int:
@@ -89,7 +89,7 @@ def test_a_deleted_instance_fetches_nothing_more(fetches: Fetches) -> None:
     async def scenario(cluster: Cluster) -> None:
         await place(cluster)
         await cluster.until(lambda: fetches.under_way == runners(cluster) == 2)
-        await cluster.nodes[0].serving.planner_client.delete(cluster.nodes[0].instances()[0].instance_id)
+        await cluster.nodes[0].services.planner_client.delete(cluster.nodes[0].instances()[0].instance_id)
         await cluster.until(lambda: fetches.under_way == runners(cluster) == 0, timeout_seconds=1)
 
     simulate(cluster(), scenario, 3)

@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 import trio
 
+from meshinfer.extras.simulator.witness import run_repeatably
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.witness import run_repeatably
 from tests import slow_except
 from tests.tools.households import HOUSEHOLDS, Household
 from tests.tools.timed_mesh import SimLan

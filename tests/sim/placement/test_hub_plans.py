@@ -11,14 +11,14 @@ import trio
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode, with_mesh
 from meshinfer.models.catalogue import FORMS
 from meshinfer.models.sources.hub_errors import refused
+from meshinfer.node.model_files.hub_models import FoundOnHub, HubModels
+from meshinfer.placement.planner_service import PlannerService
 from meshinfer.planning.files.downloads import HubDownload
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.model_files.hub_models import FoundOnHub, HubModels
-from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
 from meshinfer.topology.card import HeldPart
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.messages import HubModel
@@ -41,7 +41,7 @@ def planner_of(node: SimNode, answer: Exception | None = None) -> PlannerService
             return FoundOnHub(HubModel(CARD, DOWNLOAD), node.node_id, 0.0)
 
     hub: Any = Hub()
-    return PlannerService(replace(node.serving.this_node, hub_models=hub), node.serving.seats)
+    return PlannerService(replace(node.services.this_node, hub_models=hub), node.services.seats)
 
 
 def test_a_model_of_the_hub_is_planned_before_it_is_pulled() -> None:
@@ -66,9 +66,9 @@ def test_a_model_with_lost_layers_is_planned_for_a_pull() -> None:
     async def scenario(cluster: Cluster) -> None:
         node, card = cluster.nodes[0], cluster.model
         part = HeldPart(card.model_id, card.digest, ((0, 1),), 1, 2)
-        whole = node.serving.this_node.mesh.topology()
+        whole = node.services.this_node.mesh.topology()
         topology = Topology.of((replace(each, models=(), parts=(part,)) for each in whole.nodes), whole.links)
-        planner = PlannerService(with_mesh(node.serving.this_node, topology=lambda: topology), node.serving.seats)
+        planner = PlannerService(with_mesh(node.services.this_node, topology=lambda: topology), node.services.seats)
         refused = await planner.preview(card.model_id, WORKLOAD, Constraints())
         assert not refused.plans
         assert "--spread" in refused.refusals[0].explanation
@@ -93,7 +93,7 @@ def test_without_the_hub_a_model_of_the_catalogue_is_estimated_after_one_attempt
         node = cluster.nodes[0]
         nobody: Any = None
         hub = HubModels(node.transport, nobody, node.mesh.topology, tmp_path, describe)
-        planner = PlannerService(replace(node.serving.this_node, hub_models=hub), node.serving.seats)
+        planner = PlannerService(replace(node.services.this_node, hub_models=hub), node.services.seats)
         for _ in range(2):
             preview = await planner.preview(form.model_id, WORKLOAD, Constraints())
             assert preview.plans

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.witness import run_repeatably
+from meshinfer.node.instances import Instance
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.instances import Instance
-from meshinfer.testing.witness import run_repeatably
 from tests.tools.timed_mesh import DENSE, HOME_WIFI, SimLan, SimLaptop, TimedMesh
 
 pytestmark = pytest.mark.ci
@@ -26,7 +26,7 @@ def instance(mesh: TimedMesh) -> Instance:
 
 async def join(mesh: TimedMesh, speed: float, **facts: object) -> None:
     mesh.laptops = [*mesh.laptops, SimLaptop(speed)]
-    (await mesh.start("node1", mesh.nodes[0].home / "other")).serving.this_node.announce(**facts)
+    (await mesh.start("node1", mesh.nodes[0].home / "other")).services.this_node.announce(**facts)
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ def test_a_slow_laptop_gets_no_layers_only_for_a_larger_kv_cache(
         mesh = TimedMesh([SimLaptop(1, 3 * GIB), SimLaptop(speed)], model=MODEL)
         mesh.workload = Workload(tokens, 4)
         async with mesh.serving():
-            await mesh.nodes[0].serving.planner_client.delete(instance(mesh).instance_id, is_automatic=True)
+            await mesh.nodes[0].services.planner_client.delete(instance(mesh).instance_id, is_automatic=True)
             await trio.sleep(30)
             await mesh.respond(mesh.text(8), 5)
             placement = instance(mesh).placement

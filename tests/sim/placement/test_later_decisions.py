@@ -18,17 +18,17 @@ import msgspec
 import pytest
 import trio
 
+from meshinfer.agent.backend import ServingBackend
 from meshinfer.api.admin.unloading import unload_everywhere
 from meshinfer.api.security.client_keys import hash_of, valid_keys
-from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.clocks import EPOCH_SECONDS, NodeClocks, later_clock, separate_clocks, shared_time
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.placement.remembered_loads import FILE_NAME
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.remembered_loads import FILE_NAME
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.clocks import EPOCH_SECONDS, NodeClocks, later_clock, separate_clocks, shared_time
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_records import CLIENT_KEY, OWN, ModelRecord
@@ -54,7 +54,7 @@ class Room:
 
     async def do(self, at: int, command: str, subject: str = A, size: int = 512) -> None:
         node, model_id = self.node(at), ModelId(subject)
-        backend = ServingBackend(node.serving, node.serving.this_node.model_path)
+        backend = ServingBackend(node.services, node.services.this_node.model_path)
         with node.clocks.worn():
             if command in {"load", "choose"}:
                 constraints = Constraints(nodes=(node.node_id,) if command == "choose" else ())
@@ -104,7 +104,7 @@ class Room:
 
     def loaded(self) -> dict[ModelId, int]:
         """The context length of each model of which any node has layers."""
-        cards = (node.serving.this_node.own_card() for node in self.cluster.live())
+        cards = (node.services.this_node.own_card() for node in self.cluster.live())
         return {each.model_id: each.context_tokens for card in cards for each in card.placements}
 
 
@@ -231,8 +231,8 @@ def test_a_split_that_was_chosen_apart_yields_to_a_later_command(command: str) -
         await room.do(0, command)
         await room.come_back(1)
         for node in room.cluster.live():
-            assert node.serving.chosen_returns
-            assert node.serving.chosen_returns.choices.latest[A].placement is None
+            assert node.services.chosen_returns
+            assert node.services.chosen_returns.choices.latest[A].placement is None
 
     play(scenario, (100, 100))
 
@@ -368,9 +368,9 @@ async def outcome(room: Room, steps: list[Step], pinned: tuple[str, ...], *, has
     assert {model: model in room.loaded() for model in expected} == expected, steps
     rules = [
         (
-            node.serving.this_node.own_card().cache_rules.is_off,
-            sorted(each.label for each in valid_keys(node.serving.registry.records)),
-            [each.model_id for each in node.serving.registry.records if each.kind == OWN],
+            node.services.this_node.own_card().cache_rules.is_off,
+            sorted(each.label for each in valid_keys(node.services.registry.records)),
+            [each.model_id for each in node.services.registry.records if each.kind == OWN],
         )
         for node in map(room.node, range(NODES))
     ]

@@ -12,9 +12,9 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.units import MIB
-from meshinfer.serving.instances import is_ahead
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.witness import SPEED
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.node.instances import is_ahead
 from meshinfer.topology.placement import Placement
 from tests.sim.failover.test_disk_failover import MIXTURE, RETURN_SECONDS, ask, is_on_disk, is_split, placement
 from tests.sim.placement.test_chosen_returns import choose
@@ -62,7 +62,7 @@ async def test_a_pause_ends_a_return_from_disk_and_the_chosen_split_follows(
     autojump_clock: MockClock, pausing: int
 ) -> None:
     async with returning_from_disk() as (cluster, chosen):
-        pauses, paused = cluster.nodes[pausing].serving.pausing, cluster.nodes[pausing].node_id
+        pauses, paused = cluster.nodes[pausing].services.pausing, cluster.nodes[pausing].node_id
         await cluster.until(lambda: loads_ahead(cluster), 2 * RETURN_SECONDS)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(pauses.pause, 1000)
@@ -89,7 +89,7 @@ async def test_no_timer_runs_without_an_instance(autojump_clock: MockClock) -> N
     async with Cluster(random.Random(1), speed=SPEED, memory_bytes=400 * MIB, settings=awake).running(1) as cluster:
         own, steps = cluster.nodes[0], Steps()
         await choose(cluster, nodes=(own.node_id,))
-        await own.serving.planner_client.delete(own.instances()[0].instance_id)
+        await own.services.planner_client.delete(own.instances()[0].instance_id)
         await trio.sleep(30)
         trio.lowlevel.add_instrument(steps)
         await trio.sleep(60)

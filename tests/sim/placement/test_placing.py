@@ -14,17 +14,17 @@ import trio.testing
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, Refused
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, PlacementId, instance_id_for
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode, with_mesh
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
+from meshinfer.node.election import elect
+from meshinfer.node.instances import Instance
+from meshinfer.placement.instance_choice import Begun
+from meshinfer.placement.leasing import MAX_PLANNINGS
+from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.planner_service import PlannerService
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.election import elect
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.instance_choice import Begun
-from meshinfer.serving.placement.leasing import MAX_PLANNINGS
-from meshinfer.serving.placement.planner_client import PlannerClient
-from meshinfer.serving.placement.planner_service import PlannerService
-from meshinfer.serving.sessions.service import Sessions
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode, with_mesh
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED
+from meshinfer.sessions.service import Sessions
 from meshinfer.topology.card import LAST_EPOCH
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode
@@ -57,10 +57,10 @@ def test_node_leaves_even_if_its_instance_is_deleted_meanwhile(after_seconds: fl
         instance = await one_ready(cluster)
         (leaver, *_), (other, *_) = holders_and_others(cluster, instance)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(leaver.serving.leave, "node left")
+            nursery.start_soon(leaver.services.leave, "node left")
             await trio.sleep(after_seconds)
-            await other.serving.planner_client.delete(instance.instance_id)
-        assert leaver.serving.this_node.own_card().seats == ()
+            await other.services.planner_client.delete(instance.instance_id)
+        assert leaver.services.this_node.own_card().seats == ()
         assert cluster.fabric.runners_of(leaver.node_id) == []
 
     simulate(scenario, 4)
@@ -70,10 +70,10 @@ def test_request_after_a_deletion_does_not_get_the_deleted_instance() -> None:
     async def scenario(cluster: Cluster) -> None:
         instance = await one_ready(cluster)
         _, (planner, *_) = holders_and_others(cluster, instance)
-        await planner.serving.seats.delete(Deletion(instance.instance_id, instance.epoch))
+        await planner.services.seats.delete(Deletion(instance.instance_id, instance.epoch))
         assert planner.instances() == (instance,), "the nodes of its seats do not know of the deletion yet"
         ask = Place(cluster.model.model_id, WORKLOAD, Constraints(), instance.placement)
-        placed = await planner.serving.planner.place(ask)
+        placed = await planner.services.planner.place(ask)
         assert (placed.instance_id, placed.placement) == (instance.instance_id, instance.placement)
         assert placed.epoch > instance.epoch
         await cluster.until(lambda: [(i.epoch, i.state) for i in planner.instances()] == [(placed.epoch, "ready")])
@@ -85,7 +85,7 @@ def test_request_uses_the_instance_with_enough_context_before_and_after_a_repair
     async def scenario(cluster: Cluster) -> None:
         origin, small, large = cluster.nodes[0], Workload(64, 1), Workload(256, 1)
         for count, workload in enumerate((small, large), start=1):
-            await origin.serving.planner_client.place(Place(cluster.model.model_id, workload, Constraints()))
+            await origin.services.planner_client.place(Place(cluster.model.model_id, workload, Constraints()))
             await cluster.until(lambda count=count: [i.state for i in origin.instances()] == ["ready"] * count)
         (fits,) = (i for i in origin.instances() if i.placement.context_tokens == 256)
         assert fits.instance_id > min(i.instance_id for i in origin.instances()), "by id, the other one would be used"
@@ -104,7 +104,7 @@ def test_request_uses_the_instance_with_enough_context_before_and_after_a_repair
 async def delete_and_restart_planner(cluster: Cluster) -> tuple[Instance, SimNode]:
     """Returns the deleted instance, and a node that remembers the deletion. The planner has forgotten all epochs."""
     instance = await one_ready(cluster)
-    await cluster.nodes[0].serving.planner_client.delete(instance.instance_id)
+    await cluster.nodes[0].services.planner_client.delete(instance.instance_id)
     await cluster.until(lambda: all(node.instances() == () for node in cluster.nodes))
     first = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])[0]
     planner = next(node for node in cluster.nodes if node.node_id == first)
@@ -118,8 +118,8 @@ def test_restarted_planner_places_on_itself_above_a_deletion() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, origin = await delete_and_restart_planner(cluster)
         ask = Place(cluster.model.model_id, WORKLOAD, Constraints(exclude=(origin.node_id,)))
-        placed = await origin.serving.planner_client.place(ask)  # no lease tells the planner of the deletion
-        assert not origin.serving.planner.is_deleted(placed)
+        placed = await origin.services.planner_client.place(ask)  # no lease tells the planner of the deletion
+        assert not origin.services.planner.is_deleted(placed)
 
     whole_agents.simulate(Cluster(random.Random(1), memory_bytes=4 * NODE_BYTES), scenario, 2)
 
@@ -127,7 +127,7 @@ def test_restarted_planner_places_on_itself_above_a_deletion() -> None:
 def test_planner_unaware_of_a_deletion_places_at_the_first_request() -> None:
     async def scenario(cluster: Cluster) -> None:
         instance, other = await delete_and_restart_planner(cluster)
-        placed = await other.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        placed = await other.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         assert placed.epoch > instance.epoch + 1, "above the deletion"
         await cluster.until(lambda: [i.state for i in other.instances()] == ["ready"])
 
@@ -140,7 +140,7 @@ def test_encoded_activations_serve_ordinary_requests_and_survive_a_repair() -> N
 
         async def place(encoding: Literal["", "int8", "exact"]) -> Placement:
             ask = Place(cluster.model.model_id, WORKLOAD, Constraints(activations=encoding))
-            return (await origin.serving.planner_client.place(ask)).placement
+            return (await origin.services.planner_client.place(ask)).placement
 
         placement = await place("int8")
         assert placement.activations == "int8"
@@ -168,12 +168,12 @@ def test_placing_in_a_large_mesh_needs_no_existing_connections() -> None:
         near = node.transport.peers() | {node.node_id}
         assert len(near) < len(cluster.nodes) - 1, "the test needs nodes without a connection"
         far = Constraints(exclude=tuple(sorted(near)))
-        placed = await node.serving.planner.place(Place(cluster.model.model_id, WORKLOAD, far))
+        placed = await node.services.planner.place(Place(cluster.model.model_id, WORKLOAD, far))
         assert near.isdisjoint(placed.placement.node_ids)
         await cluster.until(lambda: [i.state for i in node.instances()] == ["ready"])
         assert len(await cluster.ask(node, cluster.request((1,), tokens=3))) == 3
         near = node.transport.peers()
-        freed, unconfirmed = await node.serving.planner_client.delete(placed.instance_id)
+        freed, unconfirmed = await node.services.planner_client.delete(placed.instance_id)
         assert (set(freed), unconfirmed) == (set(placed.placement.node_ids), ())
         planner = elect(cluster.model.model_id, [each.node_id for each in cluster.nodes])[0]
         assert node.transport.peers() <= near | {planner}, "a deletion must not connect to uninvolved nodes"
@@ -192,7 +192,7 @@ def test_silent_nodes_are_left_out_and_named_in_the_error() -> None:
             raise PeerLost(f"not connected to {peer}")
 
         # Any two nodes can hold the model, so there is always another plan.
-        planner = PlannerService(with_mesh(node.serving.this_node, call=silent), node.serving.seats)
+        planner = PlannerService(with_mesh(node.services.this_node, call=silent), node.services.seats)
         with pytest.raises(NoRoom, match=r"the nodes do not accept their layers: .*not connected to"):
             await planner.place(Place(cluster.model.model_id, WORKLOAD, Constraints(exclude=(node.node_id,))))
         assert len(asked) <= MAX_PLANNINGS * 2
@@ -217,7 +217,7 @@ def test_instance_replaced_by_a_failed_commit_is_not_returned(planner_holds: boo
         planner = first if planner_holds else far
         ask = Place(cluster.model.model_id, WORKLOAD, Constraints(), None, (far.node_id,))
         with pytest.raises(NoRoom, match="nothing is leased here"):
-            await planner.serving.planner.place(ask)
+            await planner.services.planner.place(ask)
 
     simulate(scenario, 3)
 
@@ -229,14 +229,14 @@ def test_silent_node_is_asked_once_even_if_another_reports_a_stale_epoch() -> No
 
         async def call(peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes:
             if method != LEASE:
-                return await node.serving.this_node.mesh.call(peer, method, payload, timeout_seconds)
+                return await node.services.this_node.mesh.call(peer, method, payload, timeout_seconds)
             epochs.append((peer, decode(Lease, payload).epoch))
             await trio.lowlevel.checkpoint()
             if peer == silent.node_id:
                 raise DeadlineExceeded("no answer")
             return encode(LeaseAnswer(granted=False, newest_epoch=9, why="stale"))
 
-        planner = PlannerService(with_mesh(node.serving.this_node, call=call), node.serving.seats)
+        planner = PlannerService(with_mesh(node.services.this_node, call=call), node.services.seats)
         others = Constraints(exclude=(node.node_id,))
         with pytest.raises(NoRoom, match="do not answer: node1"):
             await planner.place(Place(cluster.model.model_id, WORKLOAD, others))
@@ -251,11 +251,11 @@ def test_instance_deleted_right_after_its_placing_is_placed_again() -> None:
         instance_id = instance_id_for(cluster.model.model_id, 0)
         ask = Place(cluster.model.model_id, WORKLOAD, Constraints(exclude=(node.node_id,)))
         for other in cluster.nodes[1:]:  # they have seen epochs that the planner does not know
-            await other.serving.seats.release(SeatRef(instance_id, 5, PlacementId("c" * 16)))
-        placed = await node.serving.planner.place(ask)
+            await other.services.seats.release(SeatRef(instance_id, 5, PlacementId("c" * 16)))
+        placed = await node.services.planner.place(ask)
         assert placed.epoch == 6
         for each in cluster.nodes:  # deleted by a node whose view still shows an old epoch
-            await each.serving.seats.delete(Deletion(instance_id, 3))
+            await each.services.seats.delete(Deletion(instance_id, 3))
         assert await cluster.ask(node, cluster.request((5,), 3)) == exact_answer((5,), 7, 3)
         assert [i.epoch > placed.epoch for i in node.instances()] == [True]
 
@@ -277,7 +277,7 @@ def test_deletion_ends_the_answers_of_an_instance(deleting: int) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask)
             await begun.wait()
-            await node.serving.planner_client.delete(instance.instance_id)
+            await node.services.planner_client.delete(instance.instance_id)
         await trio.sleep(10)
         assert all(each.instances() == () for each in cluster.nodes), "nothing places it again"
         assert len(await cluster.ask(node, cluster.request((1,), tokens=2))) == 2, "but a new request does"
@@ -296,7 +296,7 @@ def test_deletion_ends_the_requests_that_wait_for_an_instance() -> None:
                 nursery.start_soon(ask, origin)
             await cluster.until(lambda: all([i.state for i in n.instances()] == ["loading"] for n in cluster.nodes))
             node = cluster.nodes[0]
-            await node.serving.planner_client.delete(node.instances()[0].instance_id)
+            await node.services.planner_client.delete(node.instances()[0].instance_id)
         await trio.sleep(10)
         assert all(each.instances() == () for each in cluster.nodes)
 
@@ -313,7 +313,7 @@ def test_instance_without_epochs_left_is_replaced_by_another_replica(is_shown: b
             for index, node in enumerate(holders_and_others(cluster, before)[0])
             if node.node_id != planner
         )
-        seats = holder.serving.seats
+        seats = holder.services.seats
         if is_shown:
             ask = Lease(before.instance_id, LAST_EPOCH, before.placement, index, 1, LAST_EPOCH)
             assert (await seats.lease(ask, holder.node_id)).granted
@@ -324,13 +324,13 @@ def test_instance_without_epochs_left_is_replaced_by_another_replica(is_shown: b
         epochs: list[int] = []
 
         def record_epochs(node: SimNode) -> None:
-            real_lease = node.serving.seats.lease
+            real_lease = node.services.seats.lease
 
             async def lease(ask: Lease, planner: NodeId) -> LeaseAnswer:
                 epochs.append(ask.epoch)
                 return await real_lease(ask, planner)
 
-            node.serving.seats.lease = lease  # type: ignore[method-assign]
+            node.services.seats.lease = lease  # type: ignore[method-assign]
 
         for node in cluster.nodes:
             record_epochs(node)
@@ -351,13 +351,13 @@ def test_deletion_known_only_to_the_planner_ends_its_placing() -> None:
 
         async def call(peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes:
             if method == COMMIT:
-                await node.serving.seats.delete(Deletion(instance_id, 1))
-            return await node.serving.this_node.mesh.call(peer, method, payload, timeout_seconds)
+                await node.services.seats.delete(Deletion(instance_id, 1))
+            return await node.services.this_node.mesh.call(peer, method, payload, timeout_seconds)
 
-        planner = PlannerService(with_mesh(node.serving.this_node, call=call), node.serving.seats)
+        planner = PlannerService(with_mesh(node.services.this_node, call=call), node.services.seats)
         with pytest.raises(Refused, match="was deleted while"):
             await planner.place(Place(cluster.model.model_id, WORKLOAD, Constraints(exclude=(node.node_id,))))
-        assert [each.serving.this_node.own_card().seats for each in cluster.nodes] == [(), (), ()]
+        assert [each.services.this_node.own_card().seats for each in cluster.nodes] == [(), (), ()]
 
     simulate(scenario, 3)
 
@@ -370,10 +370,10 @@ def test_unreachable_planner_is_skipped_without_a_call() -> None:
 
         async def call(peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes:
             asked.append(peer)
-            return await node.serving.this_node.mesh.call(peer, method, payload, timeout_seconds)
+            return await node.services.this_node.mesh.call(peer, method, payload, timeout_seconds)
 
-        this_node = with_mesh(node.serving.this_node, call=call, out_of_reach=lambda: frozenset({order[0]}))
-        await PlannerClient(this_node, node.serving.planner).place(
+        this_node = with_mesh(node.services.this_node, call=call, out_of_reach=lambda: frozenset({order[0]}))
+        await PlannerClient(this_node, node.services.planner).place(
             Place(cluster.model.model_id, WORKLOAD, Constraints())
         )
         assert asked == [order[1]]
@@ -409,11 +409,11 @@ def test_answer_waiting_for_memory_uses_a_node_that_is_reachable_again() -> None
                     raise NoRoom("without it")
                 return await super().ready_instance(model_id, workload, waiting, avoid, tokens, begun, warm)
 
-        this_node = with_mesh(node.serving.this_node, out_of_reach=lambda: out_of_reach)
-        sessions = Sessions(this_node, Interrupted(this_node, node.serving.planner), node.serving.channels)
+        this_node = with_mesh(node.services.this_node, out_of_reach=lambda: out_of_reach)
+        sessions = Sessions(this_node, Interrupted(this_node, node.services.planner), node.services.channels)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sessions.run)
-            interrupted = replace(node, serving=node.serving._replace(sessions=sessions))
+            interrupted = replace(node, services=node.services._replace(sessions=sessions))
             await trio.testing.wait_all_tasks_blocked()
             assert len(await cluster.ask(interrupted, cluster.request((1,), tokens=3))) == 3
             nursery.cancel_scope.cancel()
@@ -436,7 +436,7 @@ def test_refused_replacement_leaves_the_running_placement_alone() -> None:
             Place(cluster.model.model_id, WORKLOAD, Constraints(), far, replaces=True),
         ):
             with pytest.raises(NoRoom):
-                await origin.serving.planner_client.place(wish)
+                await origin.services.planner_client.place(wish)
         await trio.sleep(5.0)
         assert [(each.epoch, each.state) for each in origin.instances()] == [(before.epoch, "ready")]
         assert {node.name: cluster.fabric.runners_of(node.node_id) for node in cluster.nodes} == runners
@@ -447,10 +447,10 @@ def test_refused_replacement_leaves_the_running_placement_alone() -> None:
 def test_a_replacement_can_reserve_less() -> None:
     async def scenario(cluster: Cluster) -> None:
         await one_ready(cluster)
-        serving, model = cluster.nodes[0].serving, cluster.model.model_id
+        services, model = cluster.nodes[0].services, cluster.model.model_id
         less = replace(WORKLOAD, context_tokens=WORKLOAD.context_tokens // 2)
-        preview = await serving.planner.preview(model, less, Constraints(), replaces=True)
-        placed = await serving.planner_client.place(Place(model, less, Constraints(), replaces=True))
+        preview = await services.planner.preview(model, less, Constraints(), replaces=True)
+        placed = await services.planner_client.place(Place(model, less, Constraints(), replaces=True))
         assert preview.plans[0].placement.context_tokens == placed.placement.context_tokens == less.context_tokens
 
     simulate(scenario, 3)
@@ -462,13 +462,13 @@ def test_replacement_uses_the_memory_of_all_running_instances_and_answers_go_on(
         origin = cluster.nodes[0]
         _, others = holders_and_others(cluster, before)
         others_only = Constraints(nodes=tuple(node.node_id for node in others))
-        await origin.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, others_only))
+        await origin.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, others_only))
         await cluster.until(lambda: [each.state for each in origin.instances()] == ["ready", "ready"])
         wish = Place(cluster.model.model_id, replace(WORKLOAD, concurrency=3), Constraints(), replaces=True)
         placed: list[Placement] = []
 
         async def change() -> None:
-            placed.append((await origin.serving.planner_client.place(wish)).placement)
+            placed.append((await origin.services.planner_client.place(wish)).placement)
 
         async with trio.open_nursery() as nursery:
 

@@ -10,12 +10,12 @@ import trio
 from meshinfer.api.admin.previews import preview_to_json
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import MODEL_ID, node_card
+from meshinfer.extras.simulator.witness import run_repeatably
 from meshinfer.pipeline.scheduling.chunk_size import ChunkSize
 from meshinfer.planning.costs.chunk_rule import scheduled_chunk_tokens
 from meshinfer.planning.recent_requests import STALE_SECONDS, RequestWindow
 from meshinfer.planning.workload import Constraints
-from meshinfer.testing.cards import MODEL_ID, node_card
-from meshinfer.testing.witness import run_repeatably
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.requests import Generated
 from scripts.bench import added_nodes
@@ -64,13 +64,13 @@ def test_a_model_that_fits_stays_whole_and_every_node_knows_its_workload() -> No
             await trio.sleep(10)
             (origin, fast), text = mesh.nodes, mesh.text(3000)
             await mesh.respond(text, 1)
-            async with origin.serving.sessions.generate(mesh.request(text + mesh.text(3000), 500)) as events:
+            async with origin.services.sessions.generate(mesh.request(text + mesh.text(3000), 500)) as events:
                 async for event in events:
                     if isinstance(event, Generated):
                         break  # as at a stop string
             await trio.sleep(10)
 
-            preview = await fast.serving.planner.preview(MODEL_ID, mesh.workload, Constraints())
+            preview = await fast.services.planner.preview(MODEL_ID, mesh.workload, Constraints())
 
             assert fast.instances()[0].placement.node_ids == preview.plans[0].placement.node_ids == (fast.node_id,)
             sizes = preview.recent_workload
@@ -78,7 +78,7 @@ def test_a_model_that_fits_stays_whole_and_every_node_knows_its_workload() -> No
             shown = preview_to_json(MODEL_ID, preview, fast.mesh.topology())
             assert {each["prediction"]["prompt_tokens"] for each in shown if not each["error"]} == {2048}
             chosen = replace(mesh.workload, has_chosen_sizes=True)
-            assert (await fast.serving.planner.preview(MODEL_ID, chosen, Constraints())).recent_workload is None
+            assert (await fast.services.planner.preview(MODEL_ID, chosen, Constraints())).recent_workload is None
 
     run_repeatably(main, 1)
 

@@ -9,23 +9,23 @@ from typing import Any, cast
 
 import trio
 
+from meshinfer.agent.services import Services
 from meshinfer.base.ids import NodeId
 from meshinfer.config import Settings
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.network import SimNetwork
+from meshinfer.extras.simulator.phantoms import dense_model, forty_sites
+from meshinfer.node.model_files.cards import ModelCards
+from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.reports.unused_nodes import plan_within_disks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.model_files.cards import ModelCards
-from meshinfer.serving.service import Serving
-from meshinfer.serving.this_node import ThisNode
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.network import SimNetwork
-from meshinfer.testing.phantoms import dense_model, forty_sites
 from meshinfer.wire.messages import ModelInfo, Place
 from tests.sim.whole_agents import simulate
 
 
 def test_running_placement_is_preferred_among_equals() -> None:
     async def scenario(cluster: Cluster) -> None:
-        planner, model_id = cluster.nodes[0].serving.planner, cluster.model.model_id
+        planner, model_id = cluster.nodes[0].services.planner, cluster.model.model_id
         before = await planner.preview(model_id, WORKLOAD, Constraints())
         first = before.plans[0].placement
         other = next(
@@ -80,7 +80,7 @@ async def test_estimated_links_of_candidates_are_measured(tmp_path: Path) -> Non
         origin_certificate_der=b"",
         in_thread=in_thread,
     )
-    preview = await Serving.of(this_node).planner.preview(model.card.model_id, Workload(), Constraints())
+    preview = await Services.of(this_node).planner.preview(model.card.model_id, Workload(), Constraints())
     seats = [plan.placement.seats for plan in preview.plans if len(plan.placement.seats) > 1]
     assert seats
     for each in seats:

@@ -10,11 +10,11 @@ import pytest
 import trio
 
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed
 from meshinfer.planning.capacity.reductions import in_use_seconds, reductions
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
 from tests.sim.caches.test_kv_formats import ONLY_IN_8_BITS
@@ -42,7 +42,7 @@ def laptops(model: Any = MODEL, load_seconds: float = 0.5) -> Cluster:
 
 
 def offer(node: SimNode, mib: int) -> None:
-    node.serving.this_node.announce(memory_usable_bytes=mib * MIB)
+    node.services.this_node.announce(memory_usable_bytes=mib * MIB)
 
 
 def lacks(node: SimNode) -> set[str]:
@@ -63,7 +63,7 @@ async def reduced(cluster: Cluster) -> SimNode:
 def test_slots_return_at_once_and_bits_when_the_conversation_is_over() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await reduced(cluster)
-        runners = node.serving.seats.runners.pids().values()
+        runners = node.services.seats.runners.pids().values()
         offer(node, AMPLE_MIB)
         await trio.sleep(SOON_SECONDS)
         for _ in range(2):  # a coding agent pauses for ten minutes
@@ -73,7 +73,7 @@ def test_slots_return_at_once_and_bits_when_the_conversation_is_over() -> None:
         assert lacks(node) == {"kv_cache"}
         await trio.sleep(in_use_seconds(ONLY_IN_8_BITS) - 600 + SOON_SECONDS)
         assert (lacks(node), placement(node).kv_cache) == (set(), "")
-        assert [*node.serving.seats.runners.pids().values()] == [*runners]
+        assert [*node.services.seats.runners.pids().values()] == [*runners]
         assert await answers(cluster, node, ONLY_IN_8_BITS, 3)
 
     simulate(laptops(), scenario, 1)
@@ -97,11 +97,11 @@ def test_a_load_moves_to_a_laptop_that_starts_later_unless_a_conversation_begins
         (node,) = cluster.nodes
         await trio.sleep(1)
         load = Place(MODEL.model_id, Workload(WANTED.context_tokens, 1), Constraints())
-        await node.serving.planner_client.load(load)
+        await node.services.planner_client.load(load)
         assert lacks(node) == {"kv_cache"}
         late = await cluster.start("late", node.home.with_name("late"))
         offer(late, AMPLE_MIB)
-        await cluster.until(lambda: bool(late.serving.this_node.own_card().seats), SOON_SECONDS)
+        await cluster.until(lambda: bool(late.services.this_node.own_card().seats), SOON_SECONDS)
         if is_asked_meanwhile:
             assert await answers(cluster, node, ONLY_IN_8_BITS, 3)
         await trio.sleep(SOON_SECONDS)
@@ -126,7 +126,7 @@ def test_a_user_who_then_chooses_8_bits_and_one_slot_keeps_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await reduced(cluster)
         chosen = Place(MODEL.model_id, replace(WANTED, concurrency=1), Constraints(kv_cache="q8"))
-        await node.serving.planner_client.load(chosen)
+        await node.services.planner_client.load(chosen)
         offer(node, AMPLE_MIB)
         await trio.sleep(in_use_seconds(ONLY_IN_8_BITS) + SOON_SECONDS)
         assert (lacks(node), placement(node).kv_format, placement(node).slots) == (set(), "q8", 1)
@@ -138,7 +138,7 @@ def test_experts_leave_the_disk() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         await trio.sleep(1)
-        await node.serving.planner_client.load(
+        await node.services.planner_client.load(
             Place(MIXTURE.model_id, Workload(256, 1), Constraints(disk_experts="last"))
         )
         assert lacks(node) == {"experts"}
@@ -153,7 +153,7 @@ def test_experts_leave_the_disk() -> None:
 def test_a_draft_model_that_gave_way_to_a_long_conversation_returns(named: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
-        await node.serving.planner_client.load(Place(LARGE.model_id, Workload(256, 1, draft=named), Constraints()))
+        await node.services.planner_client.load(Place(LARGE.model_id, Workload(256, 1, draft=named), Constraints()))
         assert (await served(cluster)).as_run.draft == SMALL.model_id
         await served(cluster, 7000)
         assert lacks(node) == {"drafts"}

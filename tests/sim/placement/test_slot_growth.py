@@ -12,15 +12,15 @@ import trio
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_engine import ExactStage
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.node.instances import Instance
+from meshinfer.placement.moves.slot_growth import UNUSED_SECONDS
 from meshinfer.planning.model_card import STATE_ELEMENT_BYTES, ModelCard
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.placement.slot_growth import UNUSED_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_engine import ExactStage
-from meshinfer.testing.witness import SPEED
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import simulate
@@ -132,7 +132,7 @@ def test_extra_slots_do_not_make_the_pool_grow():
 @pytest.mark.parametrize(("chosen", "limit"), [(0, 32), (4, 0), (8, 8)], ids=["by 0.7.0", "fixed", "limited"])
 def test_a_remembered_load_keeps_its_slot_limit(chosen: int, limit: int):
     async def scenario(cluster: Cluster) -> None:
-        client = cluster.nodes[0].serving.planner_client
+        client = cluster.nodes[0].services.planner_client
         await trio.sleep(5)
         await client.loads.remember(Place(MODEL.model_id, USUAL, Constraints(max_concurrency=chosen)))
         await client.restore(MODEL.model_id)
@@ -147,7 +147,7 @@ def test_a_user_can_change_the_limit_of_a_running_model():
         await burst(cluster, 1, 2)
         for chosen, limit in ((4, 0), (64, 64)):
             request = Place(MODEL.model_id, USUAL, Constraints(max_concurrency=chosen), replaces=True)
-            assert (await cluster.nodes[0].serving.planner_client.place(request)).placement.max_concurrency == limit
+            assert (await cluster.nodes[0].services.planner_client.place(request)).placement.max_concurrency == limit
             await trio.sleep(5)
 
     simulate(mesh(), scenario, 1)

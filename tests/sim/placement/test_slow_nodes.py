@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import trio
 
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.models.catalogue import FORMS
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.topology.card import NodeCard
 from tests.sim.placement.test_demand import ONE_PLACE, SLOW
 from tests.sim.whole_agents import SMALL_MODEL, simulate

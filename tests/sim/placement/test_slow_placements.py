@@ -13,17 +13,17 @@ import trio
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode, at_once
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import SPEED
+from meshinfer.machine.speed_probe import ProbePorts, SpeedProbe
+from meshinfer.machine.speed_process import ProbeQuestion
+from meshinfer.node.instances import Instance
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.instances import Instance
-from meshinfer.serving.machine.speed_probe import ProbePorts, SpeedProbe
-from meshinfer.serving.machine.speed_process import ProbeQuestion
-from meshinfer.serving.seats.probe_gate import ProbeGate
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode, at_once
-from meshinfer.testing.engine import Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import SPEED
+from meshinfer.seats.probe_gate import ProbeGate
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.messages import Place
@@ -41,7 +41,7 @@ TRUE_SPEED = NodeSpeed(32 * MIB / SPEED.step_seconds, 1e13, 0.0)
 
 def probe_of(node: SimNode, model: ModelCard, home: Path) -> SpeedProbe:
     """The real driver; only the probe process is replaced."""
-    this_node, runners = node.serving.this_node, node.serving.seats.runners
+    this_node, runners = node.services.this_node, node.services.seats.runners
 
     async def wanted() -> dict[str, LayerShape]:
         return {"q4g64": LayerShape()}
@@ -135,7 +135,7 @@ async def test_a_placement_that_a_person_chose_stays(chosen: str, autojump_clock
         constraints = Constraints(strategy="pipeline" if chosen == "strategy" else "")
         placement = planned.placement if chosen == "placement" else None
         ask = Place(WHOLE.model_id, WORKLOAD, constraints, placement, replaces=True, is_fixed=True)
-        await cluster.nodes[0].serving.planner_client.place(ask)
+        await cluster.nodes[0].services.planner_client.place(ask)
         cluster.fabric.slowdowns[slow] = 30
         assert (await answer(cluster, 120)).placement.node_ids == (slow,)
 
@@ -146,13 +146,13 @@ async def test_memory_that_is_gone_refuses_new_layers_but_not_a_repair(autojump_
         short, lost = (cluster.node_of(node) for node in before.placement.node_ids)
         assert short is not None
         assert lost is not None
-        short.serving.this_node.announce(memory_usable_bytes=MIB)
+        short.services.this_node.announce(memory_usable_bytes=MIB)
         await trio.sleep(5)
         assert (await answer(cluster, 5, short)).epoch == before.epoch
         cluster.kill(lost)
         repaired = await answer(cluster, 5, short)
         assert repaired.placement.seats[0] == before.placement.seats[0]
-        await short.serving.planner_client.delete(repaired.instance_id)
+        await short.services.planner_client.delete(repaired.instance_id)
         await trio.sleep(5)
         with pytest.raises(NoRoom):
-            await short.serving.planner_client.place(Place(SPLIT.model_id, WORKLOAD, Constraints()))
+            await short.services.planner_client.place(Place(SPLIT.model_id, WORKLOAD, Constraints()))

@@ -10,12 +10,12 @@ import trio
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED, replays
+from meshinfer.node.election import elect
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.election import elect
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.witness import NODE_BYTES, SPEED, replays
 from meshinfer.wire.messages import Place
 from tests import slow_except
 from tests.sim.whole_agents import simulate
@@ -52,7 +52,7 @@ def test_requests_waiting_for_one_model_do_not_delay_another() -> None:
         planner = next(node for node in cluster.nodes if node.node_id == elect(cluster.model.model_id, ids)[0])
         origin, *others = (node for node in cluster.nodes if node is not planner)
         on_planner = Constraints(nodes=(planner.node_id,))
-        await origin.serving.planner_client.place(Place(SMALL.model_id, WORKLOAD, on_planner))
+        await origin.services.planner_client.place(Place(SMALL.model_id, WORKLOAD, on_planner))
         await cluster.until(lambda: [i.state for i in origin.instances()] == ["ready"])
         for node in others[:2]:
             cluster.stop(node)

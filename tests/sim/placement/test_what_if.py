@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from meshinfer.base.units import GIB, parse_bytes
+from meshinfer.extras.simulator.phantoms import dense_model
 from meshinfer.planning.costs.cost import HYSTERESIS
-from meshinfer.testing.phantoms import dense_model
 from meshinfer.topology.speed import LinkSpeed
 from tests.__init__ import slow_except
 from tests.sim.whole_agents import simulate
@@ -116,7 +116,7 @@ def test_the_advice_gains_what_it_says_until_nothing_would_help() -> None:
 
 def test_closing_programs_is_advised_before_buying_a_laptop() -> None:
     async def scenario(home: PlanningHousehold) -> None:
-        announce = home.nodes[0].serving.this_node.announce
+        announce = home.nodes[0].services.this_node.announce
         announce(load=1.0, cpu_cores=8, computes_float32=True, keeps_weights=True)
         before = await home.plan(advise=True)
         assert before["advice"]["assume"] == ["idle=node0"]

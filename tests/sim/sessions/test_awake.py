@@ -10,9 +10,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
+from meshinfer.extras.simulator.engine import FakeSpeed
 from meshinfer.system.hardware.power import LINGER_SECONDS, stay_awake
-from meshinfer.testing.cluster import WORKLOAD, Cluster
-from meshinfer.testing.engine import FakeSpeed
 from tests.sim.whole_agents import SMALL_MODEL, cluster_of_small_model, place, simulate, three_of
 
 SETTLED_SECONDS = LINGER_SECONDS + 10
@@ -31,7 +31,7 @@ async def watching(cluster: Cluster) -> AsyncGenerator[set[str]]:
 
     async with trio.open_nursery() as nursery:
         for node in cluster.nodes:
-            nursery.start_soon(stay_awake, node.serving.is_working, partial(assertion, node.name))
+            nursery.start_soon(stay_awake, node.services.is_working, partial(assertion, node.name))
         yield awake
         nursery.cancel_scope.cancel()
 

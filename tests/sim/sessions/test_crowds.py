@@ -7,14 +7,14 @@ import trio
 
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import SessionId
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.fake_channel import FakeChannel
 from meshinfer.pipeline.scheduling import waiting_sessions
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.seats import backups
-from meshinfer.serving.sessions.attempts import NO_ROOM_SECONDS
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.engine import Step
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.fake_channel import FakeChannel
+from meshinfer.seats import standbys as backups
+from meshinfer.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.wire.records import OpenSession, Sampling
 from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 

@@ -13,14 +13,14 @@ import trio
 from meshinfer.base.errors import BadInput, NoRoom, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_embedder import FAILING_TOKEN, embedder_card, exact_vectors
+from meshinfer.placement.demand import SPARE_SECONDS
 from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.placement.demand import SPARE_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_embedder import FAILING_TOKEN, embedder_card, exact_vectors
 from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.messages import Place
 from tests.sim.whole_agents import SMALL_MODEL, simulate
@@ -69,7 +69,7 @@ class Mesh(Cluster):
 
     async def load_on(self, node: SimNode) -> None:
         ask = Place(EMBEDDER.model_id, EMBEDDER_WORKLOAD, Constraints(nodes=(node.node_id,)))
-        await self.nodes[0].serving.planner_client.place(ask)
+        await self.nodes[0].services.planner_client.place(ask)
         await self.until(lambda: node in self.serving())
 
 
@@ -182,7 +182,7 @@ def test_a_request_survives_the_loss_of_a_node(fault: str, instances: int) -> No
             if fault == "crash":
                 mesh.fabric.runners_of(lost.node_id)[0].die("killed")
             elif fault == "leave":
-                await lost.serving.leave("it was stopped")
+                await lost.services.leave("it was stopped")
             else:
                 getattr(mesh, fault)(lost)
 
@@ -200,7 +200,7 @@ def test_an_unload_ends_a_request() -> None:
 
         async def unload() -> None:
             await mesh.until(lambda: mesh.steps > 2)
-            await node.serving.planner_client.delete(node.instances()[0].instance_id)
+            await node.services.planner_client.delete(node.instances()[0].instance_id)
 
         async with trio.open_nursery() as users:
             users.start_soon(unload)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from meshinfer.testing.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from tests.sim.whole_agents import three_of
 
 SETTLED_SECONDS = 120.0
@@ -55,7 +55,7 @@ def tasks(node: SimNode) -> Counter[str]:
 
 
 def held(cluster: Cluster) -> dict[str, Counter[str]]:
-    return {node.name: tasks(node) + sizes(node.serving, node.mesh) for node in cluster.nodes}
+    return {node.name: tasks(node) + sizes(node.services, node.mesh) for node in cluster.nodes}
 
 
 @pytest.mark.slow

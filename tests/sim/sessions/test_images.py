@@ -15,15 +15,15 @@ import trio.testing
 
 from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.extras.simulator.exact_images import BROKEN, SMALL_ENCODER, exact_image, exact_layout, with_prompt
+from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
 from meshinfer.planning.model_card import MtpCard, TensorBytes, VisionCard
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.sessions.answering import SILENCE_SECONDS
-from meshinfer.serving.sessions.image_layouts import version_of
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
-from meshinfer.testing.exact_images import BROKEN, SMALL_ENCODER, exact_image, exact_layout, with_prompt
-from meshinfer.testing.witness import NODE_BYTES, SPEED
+from meshinfer.sessions.answering import SILENCE_SECONDS
+from meshinfer.sessions.image_layouts import version_of
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.images import Image
@@ -57,7 +57,7 @@ def request_of(cluster: Cluster, *parts: Sequence[int] | Image, tokens: int = 6)
 async def ask(cluster: Cluster, origin: SimNode, *parts: Sequence[int] | Image, tokens: int = 6) -> int:
     """Check the response. Returns the number of cached tokens."""
     request = request_of(cluster, *parts, tokens=tokens)
-    async with origin.serving.sessions.generate(request) as events:
+    async with origin.services.sessions.generate(request) as events:
         generated = [event async for event in events if isinstance(event, Generated)]
     assert tuple(each.token_id for each in generated) == exact_answer(request.prompt_ids, 7, tokens)
     return generated[0].cached_tokens
@@ -96,7 +96,7 @@ async def test_two_images_share_no_cache_and_a_second_turn_encodes_nothing(
 
 async def test_layouts_place_the_model_with_its_usual_pool_and_are_kept(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=4) as cluster:
-        sessions, model_id = cluster.nodes[0].serving.sessions, cluster.model.model_id
+        sessions, model_id = cluster.nodes[0].services.sessions, cluster.model.model_id
         sizes = [(20, 2), (5, 1), (20, 2)]
         assert await sessions.image_layouts(model_id, WORKLOAD, sizes) == [exact_layout(*size) for size in sizes]
         assert placement_of(cluster).pool_tokens == WORKLOAD.pool_tokens
@@ -110,7 +110,7 @@ async def test_layouts_are_not_shared_with_equal_weights_under_another_processor
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with mesh_of(1, layers=2) as cluster:
-        info = await cluster.nodes[0].serving.this_node.model_cards.get(cluster.model.model_id)
+        info = await cluster.nodes[0].services.this_node.model_cards.get(cluster.model.model_id)
     processors = (ModelFile("preprocessor_config.json", 1, digit * 64) for digit in "ab")
     assert len({version_of(replace(info, files=(*info.files, each))) for each in processors}) == 2
 
@@ -118,7 +118,7 @@ async def test_layouts_are_not_shared_with_equal_weights_under_another_processor
 async def test_a_model_without_an_encoder_has_no_layouts(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(1, layers=2, encoder=None) as cluster:
         with pytest.raises(BadInput, match="does not accept images"):
-            await cluster.nodes[0].serving.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(20, 2)])
+            await cluster.nodes[0].services.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(20, 2)])
 
 
 @slow
@@ -126,7 +126,7 @@ async def test_a_model_without_an_encoder_has_no_layouts(autojump_clock: trio.te
 async def test_layouts_outlast_the_loss_of_the_first_stage(autojump_clock: trio.testing.MockClock, fault: str) -> None:
     async with mesh_of(4) as cluster:
         await ask(cluster, cluster.nodes[0], TEXT)
-        sessions = bystander(cluster).serving.sessions
+        sessions = bystander(cluster).services.sessions
         await sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(4, 1)])
         getattr(cluster, fault)(node_at(cluster, 0))
         assert await sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(20, 2)]) == [exact_layout(20, 2)]
@@ -148,7 +148,7 @@ async def test_a_late_layout_is_not_taken_for_another_size(
             origin.mesh, "doubtful", lambda: alarm if due <= trio.current_time() < due + 0.1 else frozenset()
         )
         sizes = [(4, 1), (6, 1), (8, 1)]
-        layouts = await origin.serving.sessions.image_layouts(cluster.model.model_id, WORKLOAD, sizes)
+        layouts = await origin.services.sessions.image_layouts(cluster.model.model_id, WORKLOAD, sizes)
         assert layouts == [exact_layout(*size) for size in sizes]
 
 
@@ -156,10 +156,10 @@ async def test_a_late_layout_is_not_taken_for_another_size(
 async def test_an_impossible_encoder_does_not_wait_for_chats(autojump_clock: trio.testing.MockClock) -> None:
     async with mesh_of(2, layers=4, encoder=replace(SMALL_ENCODER, extra="vlm")) as cluster:
         origin = cluster.nodes[0]
-        async with origin.serving.sessions.generate(request_of(cluster, TEXT, tokens=900)):
+        async with origin.services.sessions.generate(request_of(cluster, TEXT, tokens=900)):
             await cluster.until(lambda: any(each.sessions for each in origin.instances()))
             with trio.fail_after(1), pytest.raises(NoRoom, match="extras install vlm"):
-                await origin.serving.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(4, 1)])
+                await origin.services.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(4, 1)])
 
 
 @pytest.mark.parametrize("seat", [0, pytest.param(1, marks=slow), pytest.param(2, marks=slow)])
@@ -208,7 +208,7 @@ async def test_a_slow_encoder_is_no_hang(autojump_clock: trio.testing.MockClock)
         await ask(cluster, origin, (1,))
         cluster.fabric.speed = replace(SPEED, slice_seconds=40.0)
         nursery.start_soon(lambda: ask(cluster, origin, (2,), tokens=100))
-        async with origin.serving.sessions.generate(request_of(cluster, CAT, TEXT)) as events:
+        async with origin.services.sessions.generate(request_of(cluster, CAT, TEXT)) as events:
             phases = [event.phase async for event in events if isinstance(event, Waiting)]
         assert set(phases) == {"prefill"}
         assert [each.epoch for each in origin.instances()] == [1]
@@ -237,8 +237,8 @@ async def test_clearing_the_cache_drops_features(autojump_clock: trio.testing.Mo
     async with mesh_of(2, layers=4) as cluster:
         origin = cluster.nodes[0]
         await ask(cluster, origin, CAT, TEXT)
-        assert origin.serving.cache is not None
-        await origin.serving.cache.clear(ALL_MODELS, None)
+        assert origin.services.cache is not None
+        await origin.services.cache.clear(ALL_MODELS, None)
         assert await ask(cluster, origin, CAT, TEXT) == 0
         assert encoded(cluster) == [CAT, CAT]
 
@@ -249,7 +249,7 @@ async def test_an_mtp_head_drafts_after_an_image(autojump_clock: trio.testing.Mo
     cluster = Cluster(random.Random(1), memory_bytes=NODE_BYTES, model=model, equip=partial(replace, uses_mtp=True))
     async with cluster.running(2):
         request = request_of(cluster, TEXT, CAT, TEXT, tokens=30)
-        async with cluster.nodes[0].serving.sessions.generate(request) as events:
+        async with cluster.nodes[0].services.sessions.generate(request) as events:
             generated = [event async for event in events if isinstance(event, Generated)]
     assert tuple(each.token_id for each in generated) == exact_answer(request.prompt_ids, 7, 30)
     assert any(each.drafts and each.drafts.proposed_by_mtp for each in generated)
@@ -262,7 +262,7 @@ async def test_a_broken_or_cancelled_image_ends_only_its_session(autojump_clock:
         nursery.start_soon(lambda: ask(cluster, origin, (2,), tokens=50))
         with pytest.raises(BadInput, match="cannot be decoded"):
             await ask(cluster, origin, TEXT, exact_image(BROKEN), TEXT)
-        async with origin.serving.sessions.generate(request_of(cluster, endless, TEXT)):
+        async with origin.services.sessions.generate(request_of(cluster, endless, TEXT)):
             await cluster.until(lambda: endless in encoded(cluster))
         with trio.fail_after(10 * SPEED.slice_seconds):
             await ask(cluster, origin, TEXT, CAT, TEXT)
@@ -303,7 +303,7 @@ async def test_a_request_with_images_prefers_the_instance_with_an_encoder(
         origin, (one, *others) = cluster.nodes[0], [node.node_id for node in cluster.nodes]
         for nodes, images in ((one,), False), (tuple(others), True):
             place = Place(cluster.model.model_id, replace(WORKLOAD, images=images), Constraints(nodes=nodes))
-            await origin.serving.planner_client.place(place)
+            await origin.services.planner_client.place(place)
         await cluster.until(lambda: [each.state for each in origin.instances()] == ["ready"] * 2)
         await ask(cluster, origin, TEXT, TEXT)
         await ask(cluster, origin, TEXT, TEXT, CAT, TEXT)

@@ -7,8 +7,8 @@ import random
 import pytest
 import trio
 
-from meshinfer.testing.cluster import Cluster
-from meshinfer.testing.witness import NODE_BYTES
+from meshinfer.extras.simulator.cluster import Cluster
+from meshinfer.extras.simulator.witness import NODE_BYTES
 from tests.sim.whole_agents import simulate
 
 
@@ -22,6 +22,6 @@ def test_the_model_is_placed_once_although_no_request_waits_for_that(origin: int
                 await cluster.ask(node, cluster.request((1, 2), 50))
             await trio.sleep(0.3)
         assert [(each.state, each.epoch) for each in node.instances()] == [("ready", 1)]
-        assert node.serving.sessions.count == 0
+        assert node.services.sessions.count == 0
 
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 3)

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 import trio
 
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeRunner
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.planning.workload import Workload
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeRunner
-from meshinfer.testing.exact_answers import exact_answer
 from meshinfer.wire.runner_control import AgentMessage, OriginGone
 from tests.sim.whole_agents import three_of
 from tests.tools.chaos import FREED_SECONDS

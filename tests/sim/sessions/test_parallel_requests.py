@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.witness import run_repeatably
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.serving.seats.backups import BATTERY_SECONDS
+from meshinfer.seats.standbys import BATTERY_SECONDS
 from meshinfer.system.hardware.power import Battery
-from meshinfer.testing.witness import run_repeatably
 from meshinfer.wire.messages import Place
 from tests import slow_except
 from tests.tools.timed_mesh import DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLaptop, TimedMesh, TimedResponse
@@ -138,7 +138,7 @@ def test_short_conversations_are_replicated_only_after_the_burst() -> None:
 
         for node, size, added in zip(mesh.nodes, before, own, strict=True):
             assert node.block_store.size_bytes - size > 1.6 * added
-            assert [each.behind_tokens for each in node.serving.this_node.own_card().replicas] == [0]
+            assert [each.behind_tokens for each in node.services.this_node.own_card().replicas] == [0]
 
     play(TimedMesh(EQUAL), scenario)
 
@@ -147,7 +147,7 @@ def test_the_standby_of_a_new_laptop_waits_for_its_speed_probe() -> None:
     async def main() -> None:
         async with TimedMesh(EQUAL).running(2) as mesh, trio.open_nursery() as nursery:
             for node in mesh.nodes:
-                nursery.start_soon(node.serving.seats.runners.probe_gate.probe, partial(trio.sleep, 40))
+                nursery.start_soon(node.services.seats.runners.probe_gate.probe, partial(trio.sleep, 40))
             await trio.sleep(10)
             await mesh.respond(mesh.text(8), 2)
             await trio.sleep(15)
@@ -177,7 +177,7 @@ def test_the_responses_of_a_lost_extra_instance_go_on_at_the_first(fault: str) -
         async def strike() -> None:
             await trio.sleep(7)
             if fault == "memory":
-                second.serving.this_node.announce(memory_usable_bytes=GIB)
+                second.services.this_node.announce(memory_usable_bytes=GIB)
             else:
                 (mesh.kill if fault == "killed" else mesh.stop)(second)
 
@@ -186,7 +186,7 @@ def test_the_responses_of_a_lost_extra_instance_go_on_at_the_first(fault: str) -
             _, moved = await mesh.respond_at_once([mesh.text(700), mesh.text(700)], 60)
 
         assert [moved.tokens[at].node_ids for at in (0, -1)] == [(second.node_id,), (first.node_id,)]
-        assert first.serving.planner.node_waits.absences().interrupted() == []
+        assert first.services.planner.node_waits.absences().interrupted() == []
 
     play(TimedMesh(PAIR), scenario)
 
@@ -196,14 +196,14 @@ def test_a_laptop_is_left_out(why: str) -> None:
     async def scenario(mesh: TimedMesh) -> None:
         first, second = mesh.nodes
         if why == "battery":
-            second.serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
+            second.services.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
             await trio.sleep(BATTERY_SECONDS)
         elif why == "same machine":
-            second.serving.this_node.announce(addresses=(f"{first.transport.addresses()[0].rpartition(':')[0]}:7001",))
+            second.services.this_node.announce(addresses=(f"{first.transport.addresses()[0].rpartition(':')[0]}:7001",))
         elif why == "fixed":
             await burst(mesh)
             ask = Place(DENSE.model_id, mesh.workload, Constraints((first.node_id,)), replaces=True, is_fixed=True)
-            await first.serving.planner_client.load(ask)
+            await first.services.planner_client.load(ask)
         await trio.sleep(2)
         await burst(mesh, 3)
         assert sites(mesh) == [0]
@@ -218,7 +218,7 @@ def test_the_keep_alive_of_a_model_ends_its_extra_instance() -> None:
     async def scenario(mesh: TimedMesh) -> None:
         await burst(mesh)
         assert sites(mesh) == [0, 1]
-        mesh.nodes[0].serving.this_node.announce(keep_alive_seconds=5.0)
+        mesh.nodes[0].services.this_node.announce(keep_alive_seconds=5.0)
         await mesh.until(lambda: not sites(mesh))
 
     play(TimedMesh(PAIR), scenario)
@@ -226,7 +226,7 @@ def test_the_keep_alive_of_a_model_ends_its_extra_instance() -> None:
 
 def test_a_copy_that_has_outgrown_the_first_instance_finishes_its_response() -> None:
     async def scenario(mesh: TimedMesh) -> None:
-        first, second = (each.serving.this_node for each in mesh.nodes)
+        first, second = (each.services.this_node for each in mesh.nodes)
         await burst(mesh)
         first.announce(memory_usable_bytes=first.own_card().memory_promised_bytes)
         await trio.sleep(1)  # routing reads the view, which another task updates

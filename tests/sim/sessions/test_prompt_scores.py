@@ -16,7 +16,7 @@ async def scores(mesh: Mesh, victim=None) -> list[float | None]:
     """`victim` is killed late in the prompt."""
     request = replace(mesh.cluster.request(PROMPT, 3, deadline_seconds=600, workload=WORKLOAD), scores_prompt=True)
     found: list[Generated] = []
-    async with mesh.origin.serving.sessions.generate(request) as events:
+    async with mesh.origin.services.sessions.generate(request) as events:
         async for event in events:
             if isinstance(event, Generated):
                 found += event.prompt_scores

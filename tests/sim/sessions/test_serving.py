@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 from meshinfer.base.errors import BadInput, MeshinferError, NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, instance_id_for
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode
+from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.failover.waiting import BRIEF_SECONDS
+from meshinfer.node.election import elect
 from meshinfer.planning.workload import Constraints
-from meshinfer.serving.election import elect
-from meshinfer.serving.placement.waiting import BRIEF_SECONDS
-from meshinfer.serving.seats.spare_runner import LOOK_SECONDS, REFILL_SECONDS
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.cluster import WORKLOAD, Cluster, SimNode
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.seats.spare_runner import LOOK_SECONDS, REFILL_SECONDS
 from meshinfer.topology.placement import Seat
 from meshinfer.wire.messages import Lease, OpenChannel, Place, Placed, SeatRef
 from meshinfer.wire.requests import Generated, GenerateRequest, Waiting
@@ -87,14 +87,14 @@ def test_answer_continues_exactly_after_a_node_is_lost(seed: int, stops: bool, s
 
     async def scenario(cluster: Cluster) -> None:
         rng = random.Random(seed)
-        preview = await cluster.nodes[0].serving.planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
+        preview = await cluster.nodes[0].services.planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
         count = len(cluster.model.layers)
         cuts = pairwise(count * index // stages for index in range(stages + 1))
         nodes = rng.sample(cluster.nodes, stages)
         # Set explicitly, since the planner would use no more nodes than necessary.
         seats = tuple(Seat(node.node_id, start, end) for node, (start, end) in zip(nodes, cuts, strict=True))
         placement = replace(preview.plans[0].placement, seats=seats)
-        await cluster.nodes[0].serving.planner_client.place(
+        await cluster.nodes[0].services.planner_client.place(
             Place(cluster.model.model_id, WORKLOAD, Constraints(), placement)
         )
         await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready"])
@@ -149,7 +149,7 @@ def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(i
     """If the client set no limit, the answer ends at the end of the smaller context."""
 
     async def scenario(cluster: Cluster) -> None:
-        planner, model_id = cluster.nodes[0].serving.planner, cluster.model.model_id
+        planner, model_id = cluster.nodes[0].services.planner, cluster.model.model_id
 
         async def nodes_for(context_tokens: int) -> int:
             workload = replace(WORKLOAD, context_tokens=context_tokens)
@@ -160,7 +160,7 @@ def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(i
         while await nodes_for(large) != 3:
             large += 64
         ask = Place(model_id, replace(WORKLOAD, context_tokens=large), Constraints())
-        await cluster.nodes[0].serving.planner_client.place(ask)
+        await cluster.nodes[0].services.planner_client.place(ask)
         await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready"])
         origin = cluster.nodes[0]
         victim = cluster.nodes[1]
@@ -181,10 +181,10 @@ def test_short_answer_does_not_reduce_the_context_of_a_long_one() -> None:
     """After a loss, a smaller context would do for the short answer. It waits first, so that the node can come back."""
 
     async def scenario(cluster: Cluster) -> None:
-        planner, model_id = cluster.nodes[0].serving.planner, cluster.model.model_id
+        planner, model_id = cluster.nodes[0].services.planner, cluster.model.model_id
         large = replace(WORKLOAD, context_tokens=640, concurrency=2)
         assert len((await planner.preview(model_id, large, Constraints())).plans[0].placement.node_ids) == 3
-        await cluster.nodes[0].serving.planner_client.place(Place(model_id, large, Constraints()))
+        await cluster.nodes[0].services.planner_client.place(Place(model_id, large, Constraints()))
         await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready"])
         origin, victim = cluster.nodes[:2]
 
@@ -232,7 +232,7 @@ def test_killed_runner_is_replaced_without_a_request(seed: int) -> None:
 @few
 def test_lost_planner_leaves_no_leases_behind(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
-        from meshinfer.serving.election import elect
+        from meshinfer.node.election import elect
 
         order = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])
         planner = next(node for node in cluster.nodes if node.node_id == order[0])
@@ -249,20 +249,20 @@ def test_lost_planner_leaves_no_leases_behind(seed: int) -> None:
         assert answers == [exact_answer((4,), 1, 3)]
         await trio.sleep(20)  # longer than any lease
         for node in others:
-            promised = sum(seat.promised_bytes for seat in node.serving.this_node.own_card().seats)
-            assert node.serving.this_node.own_card().memory_promised_bytes == promised
+            promised = sum(seat.promised_bytes for seat in node.services.this_node.own_card().seats)
+            assert node.services.this_node.own_card().memory_promised_bytes == promised
             assert all(instance.state == "ready" for instance in node.instances())
 
     simulate(scenario, seed, count=4)
 
 
 async def lease_a_seat(cluster: Cluster, node: SimNode) -> SeatRef:
-    preview = await node.serving.planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
+    preview = await node.services.planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
     plan = next(plan for plan in preview.plans if node.node_id in plan.placement.node_ids)
     index = plan.placement.node_ids.index(node.node_id)
     instance_id = instance_id_for(cluster.model.model_id, 0)
     asked = Lease(instance_id, 1, plan.placement, index, plan.memory[index].need_bytes)
-    assert (await node.serving.seats.lease(asked, node.node_id)).granted
+    assert (await node.services.seats.lease(asked, node.node_id)).granted
     return SeatRef(instance_id, 1, plan.placement.placement_id)
 
 
@@ -275,7 +275,7 @@ def test_spare_runner_is_kept_for_a_leased_seat(seed: int) -> None:
         (spare,) = cluster.fabric.processes_of(node.node_id)
         leased = await lease_a_seat(cluster, node)
         await trio.sleep(LOOK_SECONDS * 3)  # the commit may take a while
-        await node.serving.seats.commit(leased)
+        await node.services.seats.commit(leased)
         await cluster.until(lambda: spare.seat is not None)
 
     simulate(scenario, seed)
@@ -322,7 +322,7 @@ def test_repair_planned_with_a_lost_node_keeps_the_other_layers(seed: int) -> No
 
     async def scenario(cluster: Cluster) -> None:
         rng = random.Random(seed)
-        planner = cluster.nodes[0].serving.planner
+        planner = cluster.nodes[0].services.planner
         preview = await planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
         seats = rng.choice([plan.placement for plan in preview.plans]).seats
         placement = replace(preview.plans[0].placement, seats=seats)
@@ -357,7 +357,7 @@ def test_origins_agree_on_the_next_planner_when_the_first_has_just_died(seed: in
         async def place(node: SimNode) -> None:
             assert victim.node_id in node.mesh.topology().by_id
             placed.append(
-                await node.serving.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+                await node.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
             )
 
         cluster.kill(victim)
@@ -383,19 +383,19 @@ def test_deletion_frees_every_node_and_allows_the_same_placement_again(seed: int
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
         model_id = cluster.model.model_id
-        preview = await node.serving.planner.preview(model_id, WORKLOAD, Constraints())
+        preview = await node.services.planner.preview(model_id, WORKLOAD, Constraints())
         ask = Place(model_id, WORKLOAD, Constraints(), preview.plans[-1].placement)
         for _ in range(2):
-            placed = await node.serving.planner_client.place(ask)
+            placed = await node.services.planner_client.place(ask)
             assert placed.placement == ask.placement
             await cluster.until(lambda: [i.state for i in node.instances()] == ["ready"])
-            freed, unconfirmed = await cluster.nodes[1].serving.planner_client.delete(placed.instance_id)
+            freed, unconfirmed = await cluster.nodes[1].services.planner_client.delete(placed.instance_id)
             assert unconfirmed == ()
             assert set(freed) == set(placed.placement.node_ids)
             assert min(freed.values()) > 0
             assert all(not cluster.fabric.runners_of(n.node_id) for n in cluster.nodes)
             await cluster.until(lambda: all(n.instances() == () for n in cluster.nodes), timeout_seconds=3.0)
-            assert all(n.serving.this_node.own_card().memory_promised_bytes == 0 for n in cluster.nodes)
+            assert all(n.services.this_node.own_card().memory_promised_bytes == 0 for n in cluster.nodes)
 
     simulate(scenario, seed)
 
@@ -421,7 +421,7 @@ def test_impossible_requests_fail_without_leftovers(seed: int) -> None:
         cluster.kill(cluster.nodes[1])
         await cluster.until(lambda: len(node.mesh.topology().nodes) == 1)
         await refused(cluster.request((1,), tokens=2), NoRoom, "(has|have) been missing")
-        await cluster.until(lambda: node.serving.this_node.own_card().memory_promised_bytes == 0, timeout_seconds=1.0)
+        await cluster.until(lambda: node.services.this_node.own_card().memory_promised_bytes == 0, timeout_seconds=1.0)
 
     simulate(scenario, seed)
 
@@ -431,11 +431,11 @@ def test_impossible_requests_fail_without_leftovers(seed: int) -> None:
 def test_closed_request_frees_its_session_on_the_runner(seed: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
-        async with node.serving.sessions.generate(cluster.request((1,), tokens=200)) as events:
+        async with node.services.sessions.generate(cluster.request((1,), tokens=200)) as events:
             async for event in events:
                 if getattr(event, "index", -1) == 3:
                     break
-        assert node.serving.sessions.count == 0
+        assert node.services.sessions.count == 0
         await cluster.until(
             lambda: all(not r.sessions for n in cluster.nodes for r in cluster.fabric.runners_of(n.node_id)),
             timeout_seconds=1.0,
@@ -461,13 +461,13 @@ def test_instance_deleted_during_its_repair_stays_deleted(seed: int) -> None:
             await trio.sleep(rng.choice([rng.uniform(0, 0.02), rng.uniform(0, 2.0)]))
             node = rng.choice(cluster.nodes)
             (instance,) = node.instances()
-            await node.serving.planner_client.delete(instance.instance_id)
+            await node.services.planner_client.delete(instance.instance_id)
             await cluster.until(lambda: all(n.instances() == () for n in cluster.nodes), timeout_seconds=2.0)
             for _ in range(24):  # longer than the interval between two repairs
                 await trio.sleep(0.5)
                 assert all(n.instances() == () for n in cluster.nodes)
                 assert all(not cluster.fabric.runners_of(n.node_id) for n in cluster.nodes)
-            assert all(n.serving.this_node.own_card().memory_promised_bytes == 0 for n in cluster.nodes)
+            assert all(n.services.this_node.own_card().memory_promised_bytes == 0 for n in cluster.nodes)
 
     simulate(scenario, seed, count=4)
 
@@ -514,7 +514,7 @@ def test_begun_answer_waits_for_memory_and_reports_that_it_waits(seed: int) -> N
 
         async with trio.open_nursery() as nursery:
             tokens: list[int] = []
-            async with survivor.serving.sessions.generate(cluster.request((9,), tokens=60, seed=seed)) as events:
+            async with survivor.services.sessions.generate(cluster.request((9,), tokens=60, seed=seed)) as events:
                 async for event in events:
                     if isinstance(event, Generated):
                         tokens.append(event.token_id)
@@ -548,7 +548,7 @@ def test_channel_for_another_epoch_is_refused(seed: int) -> None:
 
         async def ask(epoch: int) -> None:
             stranger = OpenChannel(instance.instance_id, epoch, -1, index, "origin", b"certificate")
-            await holder.serving.seats.runners.channels.offer(cluster.nodes[0].node_id, stranger)
+            await holder.services.seats.runners.channels.offer(cluster.nodes[0].node_id, stranger)
 
         for epoch in (1, 3):
             with pytest.raises(Refused, match=f"epoch {epoch}"):

@@ -11,16 +11,16 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.caches.blocks import BlockNames, KvBlock
+from meshinfer.extras.simulator.cluster import SimNode
+from meshinfer.extras.simulator.engine import Step
+from meshinfer.extras.simulator.phantoms import dense_model
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.planning.costs.chunks import reserved_scores
 from meshinfer.planning.model_card import TensorBytes
 from meshinfer.planning.workload import Workload
-from meshinfer.serving.seats.backups import BATTERY_SECONDS
+from meshinfer.prefix_cache.blocks import BlockNames, KvBlock
+from meshinfer.seats.standbys import BATTERY_SECONDS
 from meshinfer.system.hardware.power import Battery
-from meshinfer.testing.cluster import SimNode
-from meshinfer.testing.engine import Step
-from meshinfer.testing.phantoms import dense_model
 from meshinfer.wire.steps import StepControl
 from scripts.bench import added_nodes
 from tests import slow_except
@@ -159,7 +159,7 @@ FAULTS: dict[str, Callable[[TimedMesh, SimNode], object]] = {
     "hangs": lambda mesh, node: mesh.fabric.standbys_of(node.node_id)[0].hang(),
     "throttled": lambda mesh, node: mesh.fabric.slowdowns.update({node.node_id: 8.0}),
     "jammed": lambda mesh, _: setattr(mesh, "lan", SimLan(5)),
-    "memory taken": lambda _, node: node.serving.this_node.announce(memory_usable_bytes=GIB),
+    "memory taken": lambda _, node: node.services.this_node.announce(memory_usable_bytes=GIB),
     "cache cleared": lambda _, node: node.block_store.clear(),
 }
 
@@ -192,7 +192,7 @@ def test_a_prompt_outlasts_its_decoder() -> None:
 def test_a_laptop_is_left_out(why: str) -> None:
     async def scenario(mesh: TimedMesh) -> None:
         if why == "battery":
-            mesh.nodes[1].serving.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
+            mesh.nodes[1].services.seats.backups.read_battery = lambda: Battery(90, plugged_in=False)
             await trio.sleep(BATTERY_SECONDS)
         steps = witnessed(mesh)
 
@@ -213,11 +213,11 @@ def test_a_small_laptop_loads_some_layers_joins_in_mid_prompt_and_frees_them_wit
         first = (await mesh.respond(mesh.text(3500), 1)).tokens[0]
 
         assert (first.helper_ids, first.cached_tokens, steps[0].start) == ((helper.node_id,), 0, 0)
-        assert helper.serving.this_node.own_card().memory_promised_bytes == 0
+        assert helper.services.this_node.own_card().memory_promised_bytes == 0
         steps.clear()
         await mesh.respond(mesh.text(5000), 1)  # more than the pool that it has loaded with
         assert steps[0].start == 4999
-        await decoder.serving.planner_client.delete(decoder.instances()[0].instance_id)
+        await decoder.services.planner_client.delete(decoder.instances()[0].instance_id)
         await mesh.until(lambda: not mesh.fabric.standbys_of(helper.node_id))
 
     play(TimedMesh((SimLaptop(), SimLaptop(0.8, 4 * GIB))), scenario)

@@ -10,9 +10,9 @@ import trio
 
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.planning.workload import Workload
-from meshinfer.serving import tokenizer_preload as loading_ahead
-from meshinfer.testing.cluster import Cluster
+from meshinfer.sessions import tokenizer_preload as loading_ahead
 from tests.sim.whole_agents import cluster_of_small_model, place, simulate
 
 
@@ -37,7 +37,7 @@ def test_nodes_that_are_likely_to_be_asked_load_a_tokenizer_once(
         first, second = cluster.nodes
         async with trio.open_nursery() as tasks:
             for node in cluster.nodes:
-                ahead = partial(loading_ahead.load_tokenizers_ahead, node.serving.this_node, directory_of)
+                ahead = partial(loading_ahead.load_tokenizers_ahead, node.services.this_node, directory_of)
                 tasks.start_soon(ahead, partial(load, node.node_id))
             for _ in range(2):
                 await place(cluster, first, second, Workload(1024, 1))

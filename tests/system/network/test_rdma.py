@@ -8,7 +8,7 @@ import sys
 import ifaddr
 import pytest
 
-from meshinfer.serving.machine.facts import mlx_channels
+from meshinfer.machine.facts import mlx_channels
 from meshinfer.system.network.rdma import Port, rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, RING
 

@@ -12,8 +12,8 @@ from typing import Any
 import trio
 
 from meshinfer.base.ids import handle_of
-from meshinfer.testing.clocks import shared_time
-from meshinfer.testing.exact_answers import exact_answer
+from meshinfer.extras.simulator.clocks import shared_time
+from meshinfer.extras.simulator.exact_answers import exact_answer
 from tests.tools.product.history import ActionSpan, BulkDeletion, ModelDemand, RunHistory, StoredObject, action, one_of
 from tests.tools.product.laptops import (
     EMBEDDER,

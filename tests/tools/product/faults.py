@@ -66,9 +66,9 @@ async def _partition(history: RunHistory, rng: random.Random) -> None:
 async def _battery(history: RunHistory, rng: random.Random) -> None:
     with history.taking(rng, "battery") as laptop:
         if laptop:
-            laptop.node.serving.this_node.announce(on_battery=True)
+            laptop.node.services.this_node.announce(on_battery=True)
             await trio.sleep(rng.choice(_SECONDS))
-            laptop.node.serving.this_node.announce(on_battery=False)
+            laptop.node.services.this_node.announce(on_battery=False)
 
 
 @action("world")
@@ -76,7 +76,7 @@ async def _other_program(history: RunHistory, rng: random.Random) -> None:
     """Another program takes most of a laptop's free memory."""
     with history.taking(rng, "another program") as laptop:
         if laptop:
-            this_node = laptop.node.serving.this_node
+            this_node = laptop.node.services.this_node
             card = this_node.own_card()
             usable = max(card.memory_promised_bytes, card.memory_usable_bytes // 4)
             this_node.announce(memory_usable_bytes=usable, memory_ceiling_bytes=card.memory_usable_bytes)
@@ -87,11 +87,11 @@ async def _other_program(history: RunHistory, rng: random.Random) -> None:
 @action("world")
 async def _short_memory(history: RunHistory, rng: random.Random) -> None:
     """Other programs leave one laptop just enough for a long prompt in 8 bits, and the others nothing."""
-    free = [each.node.serving.this_node for each in history.household.members if each.is_up and not each.is_taken]
+    free = [each.node.services.this_node for each in history.household.members if each.is_up and not each.is_taken]
     with ExitStack() as undo:
         for index in range(len(free)):
             if laptop := undo.enter_context(history.taking(rng, "another program")):
-                this_node = laptop.node.serving.this_node
+                this_node = laptop.node.services.this_node
                 card = this_node.own_card()
                 usable = max(card.memory_promised_bytes, 0 if index else _BYTES_FOR_8_BITS)
                 this_node.announce(memory_usable_bytes=usable, memory_ceiling_bytes=card.memory_usable_bytes)

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, TypeVar
 import trio
 
 from meshinfer.base.ids import handle_of
-from meshinfer.testing.clocks import shared_time
+from meshinfer.extras.simulator.clocks import shared_time
 from tests.tools.product.laptops import HouseholdLaptop, SimHousehold
 
 Topic = Literal[

@@ -16,19 +16,19 @@ from typing import Any, NamedTuple
 import trio
 from starlette.types import ASGIApp, Message
 
+from meshinfer.agent.backend import ServingBackend
 from meshinfer.api.app import make_app
 from meshinfer.api.backend import MemberEntry
-from meshinfer.api.serving_backend import ServingBackend
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
+from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.clocks import shared_time
+from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.extras.simulator.engine import FakeSpeed
+from meshinfer.extras.simulator.exact_embedder import embedder_card
+from meshinfer.node.dormancy import wake_for_request
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.serving.dormancy import wake_for_request
 from meshinfer.system.network.peer_account import PeerAccount
-from meshinfer.testing.cards import model_card
-from meshinfer.testing.clocks import shared_time
-from meshinfer.testing.cluster import Cluster, SimNode
-from meshinfer.testing.engine import FakeSpeed
-from meshinfer.testing.exact_embedder import embedder_card
 from meshinfer.text.library import TextLibrary
 from meshinfer.text.model import TextModel
 from meshinfer.transport.mesh_key import join
@@ -247,13 +247,13 @@ class SimHousehold(Cluster):
         """End an agent gracefully, as Ctrl-C does."""
         with laptop.node.clocks.worn():
             with trio.move_on_after(45):
-                await laptop.node.serving.leave("it left")
+                await laptop.node.services.leave("it left")
             await laptop.node.mesh.leave()
         self.crash(laptop)
 
 
 def app_of(node: SimNode) -> ASGIApp:
-    this_node, (directory, text) = node.serving.this_node, shared_text()
+    this_node, (directory, text) = node.services.this_node, shared_text()
 
     async def text_directory(_: ModelId) -> Path:
         return Path(directory.name)
@@ -268,7 +268,7 @@ def app_of(node: SimNode) -> ASGIApp:
             for each in node.mesh.members()
         )
 
-    assert node.serving.batches is not None
-    node.serving.batches.store.limit_bytes = STORE_BYTES
-    backend = ServingBackend(node.serving, text_directory, members, remove_model=remove_model, roster=node.roster)
+    assert node.services.batches is not None
+    node.services.batches.store.limit_bytes = STORE_BYTES
+    backend = ServingBackend(node.services, text_directory, members, remove_model=remove_model, roster=node.roster)
     return make_app(backend, this_node.settings, TextLibrary(lambda _: text), partial(wake_for_request, this_node))

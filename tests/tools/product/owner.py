@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from meshinfer.base.ids import ModelId
-from meshinfer.testing.clocks import shared_time
+from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.transport.mesh_key import store_roster
 from meshinfer.wire.codec import PROTOCOL_VERSION
 from tests.tools.product.history import ActionSpan, BulkDeletion, RunHistory, action, one_of
@@ -85,13 +85,13 @@ async def _pin(history: RunHistory, rng: random.Random) -> None:
     model, start = _busy_model(history, rng), shared_time()
     with history.taking(rng, "pin") as laptop:
         if laptop:
-            laptop.node.serving.this_node.announce(pinned=(ModelId(model),))
+            laptop.node.services.this_node.announce(pinned=(ModelId(model),))
             await trio.sleep(12)  # an eviction may have begun before
             was_loaded = model in loaded_models(history)
             await trio.sleep(rng.choice(_SECONDS))
             if was_loaded and history.is_calm(start, but=("pin",)):
                 history.require(model in loaded_models(history), "priority", f"the pinned {model} was evicted")
-            laptop.node.serving.this_node.announce(pinned=())
+            laptop.node.services.this_node.announce(pinned=())
 
 
 @action("owner", "DELETE /models/{model:path}", "DELETE /api/delete")
@@ -101,7 +101,7 @@ async def _delete_model(history: RunHistory, rng: random.Random) -> None:
     with history.taking(rng, "delete a model") as laptop:
         if laptop is None:
             return
-        this_node = laptop.node.serving.this_node
+        this_node = laptop.node.services.this_node
         held = this_node.own_card().models
         request = rng.choice(((f"/models/{model}", None), ("/api/delete", {"model": model})))
         reply = await _command(history, laptop, "DELETE", *request)
@@ -151,7 +151,7 @@ async def _faulty_gpu(history: RunHistory, rng: random.Random) -> None:
             if devices := checked.get(laptop.node.node_id, {}).get("devices"):
                 history.require(all(each["fault"] for each in devices), "report", "the self-test misses a faulty GPU")
         await trio.sleep(rng.choice(_SECONDS))
-        card = laptop.node.serving.this_node.own_card()
+        card = laptop.node.services.this_node.own_card()
         ready = {each.placement_id for each in card.seats if each.state == "ready"}
         if history.is_calm(start, but=("faulty GPU",)):
             avoiding = [

@@ -29,9 +29,9 @@ from typing import Any, cast
 import trio
 
 from meshinfer.base.units import GIB
-from meshinfer.testing.clocks import shared_time
-from meshinfer.testing.guarantees import TYPED, agreement_violations, trace_violations
-from meshinfer.testing.witness import read_node
+from meshinfer.extras.simulator.clocks import shared_time
+from meshinfer.extras.simulator.guarantees import TYPED, agreement_violations, trace_violations
+from meshinfer.extras.simulator.witness import read_node
 from tests.tools.product.history import RECOVERY_SECONDS, ModelDemand, RunHistory, StoredObject
 from tests.tools.product.laptops import STORE_BYTES, HouseholdLaptop, HttpReply
 
@@ -129,7 +129,7 @@ async def watch(history: RunHistory) -> None:
     while True:
         await trio.sleep(2)
         for laptop in history.household.members:
-            store = cast("Any", laptop.node.serving.batches).store
+            store = cast("Any", laptop.node.services.batches).store
             held = Counter[str]()
             for key_id in {each.header.client_key_id for each in store} - {""}:
                 parts = {
@@ -143,7 +143,7 @@ async def watch(history: RunHistory) -> None:
             history.require(most <= 0.6 * STORE_BYTES, "share", f"a key holds {most} bytes on {laptop.name}")
             for stored in history.objects:
                 request_id = stored.object_id[-32:]
-                copy = store.get(request_id) or cast("Any", laptop.node.serving.detached).store.get(request_id)
+                copy = store.get(request_id) or cast("Any", laptop.node.services.detached).store.get(request_id)
                 if stored.demand and copy and copy.journal.is_ended and history.is_calm(shared_time()):
                     stored.demand.span.end = min(stored.demand.span.end, shared_time())
 
@@ -317,7 +317,7 @@ async def check_rest(history: RunHistory) -> None:
         readings = [read_node(household, each.node) for each in household.members]
         found = trace_violations((), readings) + agreement_violations(readings)
         for laptop in household.members:
-            card = laptop.node.serving.this_node.own_card()
+            card = laptop.node.services.this_node.own_card()
             found += [f"{laptop.name} claims {card.claims}"] if card.claims else []
             found += [f"{laptop.name} has a lease"] if any(each.state == "leased" for each in card.seats) else []
             found += [f"{laptop.name} still serves a request"] if laptop.node.tasks("HTTP request") else []
@@ -338,7 +338,7 @@ async def check_rest(history: RunHistory) -> None:
 async def reduced_instances(history: RunHistory) -> list[Any]:
     """The instances with less than the settings ask for. No action chooses a KV format or sizes."""
     laptop = history.entry(random.Random(0))
-    settings, listed = laptop.node.serving.this_node.settings, await laptop.call("GET", "/instance")
+    settings, listed = laptop.node.services.this_node.settings, await laptop.call("GET", "/instance")
     found = list[Any]()
     for each in listed.json["instances"] if listed.status == 200 else ():
         placement = each["placement"]
@@ -360,7 +360,7 @@ async def check_restored(history: RunHistory) -> None:
     has_choice = any(each.placement.is_fixed for each in members[0].node.instances())
     for laptop in members if has_choice else [history.entry(random.Random(len(history.log)))]:
         history.note(f"{laptop.name} gets ample memory")
-        laptop.node.serving.this_node.announce(memory_usable_bytes=GIB)
+        laptop.node.services.this_node.announce(memory_usable_bytes=GIB)
     deadline = shared_time() + _RESTORE_SECONDS
     while left := await reduced_instances(history):
         history.require(shared_time() < deadline, "restored", f"{left[0]['model_id']} keeps {left[0].get('reduced')}")

@@ -18,8 +18,8 @@ from unittest import mock
 
 import trio
 
-from meshinfer.testing.clocks import NodeClocks, later_clock, separate_clocks, shared_time
-from meshinfer.testing.witness import run_repeatably
+from meshinfer.extras.simulator.clocks import NodeClocks, later_clock, separate_clocks, shared_time
+from meshinfer.extras.simulator.witness import run_repeatably
 from meshinfer.transport.mesh_key import JoinCode, MeshKey, key_of
 from tests.tools.product import promises
 from tests.tools.product.faults import limited_disks
@@ -154,7 +154,7 @@ async def _furnish(history: RunHistory) -> None:
     await trio.sleep(1)
     listed = {each["id"]: each for each in (await first.call("GET", "/v1/models")).json["data"]}
     history.context_tokens = {each.model_id: listed[each.model_id]["context_length"] for each in MODELS}
-    history.started_at, card = shared_time(), first.node.serving.this_node.own_card()
+    history.started_at, card = shared_time(), first.node.services.this_node.own_card()
     history.note(f"{history.household.count} laptops of {card.memory_usable_bytes >> 20} MiB; {history.context_tokens}")
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import product
 
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from tests.tools.chaos import BETWEEN, HOUR_SECONDS, Deed
 from tests.tools.real_agents.agent_group import CONTEXT_TOKENS, MODEL, AgentGroup, AgentGroupError, get
 from tests.tools.real_agents.fault_proxy import Faults

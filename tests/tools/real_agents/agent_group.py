@@ -24,7 +24,7 @@ import httpx
 import psutil
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.serving.machine import speed_probe
+from meshinfer.machine import speed_probe
 from meshinfer.system import agent_process
 from meshinfer.system.agent_process import AgentProcessError, RunningAgent
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code

@@ -22,8 +22,8 @@ from typing import Any, Self
 import httpx
 import psutil
 
+from meshinfer.extras.simulator.guarantees import Reading
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer.testing.guarantees import Reading
 from tests.tools.real_agents.agent_group import HTTP, AgentGroup, get
 from tests.tools.real_agents.machines import OneMachine
 

@@ -25,8 +25,14 @@ from dataclasses import dataclass, field, replace
 import httpx
 
 from meshinfer.api.admin.placements import placement_from_json
+from meshinfer.extras.simulator.guarantees import (
+    ObservedAnswer,
+    Reading,
+    answer_violations,
+    rest_violations,
+    trace_violations,
+)
 from meshinfer.system.agent_process import RunningAgent
-from meshinfer.testing.guarantees import ObservedAnswer, Reading, answer_violations, rest_violations, trace_violations
 from meshinfer.topology.placement import Placement
 from tests.tools.chaos import HOUR_SECONDS, Deed, Fault, Outcome, Part, Scenario, faults_not_made
 from tests.tools.real_agents.agent_faults import AgentFaults, deeds_on

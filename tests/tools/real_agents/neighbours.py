@@ -24,9 +24,9 @@ from typing import Self
 import psutil
 
 from meshinfer.base.ids import ModelId
+from meshinfer.extras.simulator.guarantees import ObservedAnswer, percentile
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.testing.guarantees import ObservedAnswer, percentile
 from tests.tools.real_agents.agent_group import AgentGroup, AgentGroupError
 from tests.tools.real_agents.machines import OneMachine
 from tests.tools.real_agents.stream_client import Question, ask

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from itertools import pairwise
 
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 from tests.tools.chaos import Fault
 
 PHASES = {
@@ -19,7 +19,7 @@ PHASES = {
     "linked": "its channels are open",
     "opened": "its session is reopened in epoch",
 }
-"""For each phase, a text in the agents' log lines that marks it. Keep these in step with the log calls in `serving`."""
+"""For each phase, a text in the agents' log lines that marks it. Keep these in step with the log calls."""
 
 
 def came_too_late(

@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 
 from meshinfer.base.ids import ModelId
-from meshinfer.testing.guarantees import ObservedAnswer
+from meshinfer.extras.simulator.guarantees import ObservedAnswer
 
 CONNECT_SECONDS = 5.0
 

@@ -24,7 +24,7 @@ from meshinfer.api.http.sse import to_json, typed_event
 from meshinfer.api.openai.responses.items import packed_summary
 from meshinfer.api.openai.responses.tools import Offered, OpenCall
 from meshinfer.base.errors import MeshinferError
-from meshinfer.serving.detached.journal import Value
+from meshinfer.jobs.journal import Value
 from meshinfer.text.interface import TextSide
 from meshinfer.text.tool_calls.parser import CallDelta
 from meshinfer.wire.requests import Waiting

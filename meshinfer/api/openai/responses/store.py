@@ -1,6 +1,6 @@
 """Stored responses, to which a client can refer instead of resending the conversation.
 
-Each is a detached request (`serving.detached`), so it is in the memory of two laptops, and any node can get it. Its
+Each is a detached request (`jobs`), so it is in the memory of two laptops, and any node can get it. Its
 journal has these values:
 
     head       the response object of a background response at its start
@@ -24,9 +24,9 @@ from meshinfer.api.http.sse import to_json
 from meshinfer.base.errors import NotFound, PeerLost
 from meshinfer.base.ids import SessionId
 from meshinfer.base.units import MIB
-from meshinfer.serving.detached.journal import Value, bytes_of, value_of
-from meshinfer.serving.detached.requests import DetachedRequests
-from meshinfer.serving.detached.store import RequestCopy
+from meshinfer.jobs.journal import Value, bytes_of, value_of
+from meshinfer.jobs.requests import DetachedRequests
+from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import RequestHeader
 
 RESPONSES = "/v1/responses"

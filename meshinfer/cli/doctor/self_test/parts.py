@@ -54,10 +54,10 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_speed,
     judge_tokens,
 )
+from meshinfer.machine.facts import ENGINE_ANSWER_SECONDS
+from meshinfer.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.random_model import LlamaShape, token_ids, write_random_model
-from meshinfer.serving.machine.facts import ENGINE_ANSWER_SECONDS
-from meshinfer.serving.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.system.agent_process import RunningAgent
 from meshinfer.system.hardware.cpu import usable_cores
 from meshinfer.system.hardware.memory import available_bytes, total_bytes

@@ -1,4 +1,4 @@
-"""Converts between llama.cpp's sequences and KV cache blocks (`caches.blocks`), with one payload per layer.
+"""Converts between llama.cpp's sequences and KV cache blocks (`prefix_cache.blocks`), with one payload per layer.
 
 A payload consists of a header, then the rows of each of the layer's cache tensors in position order. A layer with
 n-gram embeddings appends the token ids.
@@ -27,13 +27,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import KvBlock, block_start
 from meshinfer.engine.llama.caches.sequences import KvSequence
 from meshinfer.engine.llama.caches.state_format import NO_CELLS, Cells, MemoryKind, Rows, State, StateLayout
 from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.loading.cuts import NGRAM_LAYERS, legal_cuts
 from meshinfer.engine.llama.loading.slices import LayerRole
+from meshinfer.prefix_cache.blocks import KvBlock, block_start
 
 log = logging.getLogger(__name__)
 

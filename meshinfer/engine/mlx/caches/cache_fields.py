@@ -16,8 +16,8 @@ from typing import Any
 import mlx.core as mx
 from mlx_lm.models import cache as caches
 
-from meshinfer.caches.blocks import BLOCK_TOKENS
 from meshinfer.engine.mlx.vlm.caches import WrappedCache
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 
 _KEYS = ("keys", "values")
 

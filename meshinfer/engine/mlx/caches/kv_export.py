@@ -1,4 +1,4 @@
-"""Converts between a stage's caches and the payloads of blocks (`caches.blocks`).
+"""Converts between a stage's caches and the payloads of blocks (`prefix_cache.blocks`).
 
 A layer's payload is a header of types and shapes, followed by its cache's arrays (`engine.mlx.caches.cache_fields`) in
 their KV format (`topology.kv_format`). A cache that several layers share is exported with the first of them. Shadow
@@ -21,7 +21,6 @@ import mlx_lm
 from mlx_lm.models.cache import make_prompt_cache
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.caches.blocks import BLOCK_TOKENS, KvBlock, block_start
 from meshinfer.engine.mlx.caches.cache_entry import Entry, as_entry
 from meshinfer.engine.mlx.caches.cache_fields import Field, fields_of
 from meshinfer.engine.mlx.caches.cache_parts import parts_of, with_keys_of
@@ -29,6 +28,7 @@ from meshinfer.engine.mlx.caches.snapshots import needs_snapshots
 from meshinfer.engine.mlx.distributed.buffers import spec_of
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.vlm.model import BaseVlmModel
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, KvBlock, block_start
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import TensorSpec
 

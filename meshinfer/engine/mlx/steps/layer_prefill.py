@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import mlx.core as mx
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.caches.blocks import KvBlock
 from meshinfer.engine.mlx.caches.cache_entry import as_entry
 from meshinfer.engine.mlx.caches.kv_export import export_payloads, import_chain, layout_of, lazily_filled
 from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
 from meshinfer.engine.mlx.experts.expert_cache import without_reads
 from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
+from meshinfer.prefix_cache.blocks import KvBlock
 from meshinfer.wire.frames import Tensor
 
 if TYPE_CHECKING:

@@ -15,7 +15,6 @@ import mlx.core as mx
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.threads import pause
-from meshinfer.documents.pixel_process import pixels_in_slices
 from meshinfer.engine.interface import VisionEncoder
 from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, PartialFiles
 from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
@@ -26,6 +25,7 @@ from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.extras import VLM, require_extra
 from meshinfer.models.formats.filenames import CONFIG, STORED_RANGES
 from meshinfer.models.formats.vision import tower_tensors
+from meshinfer.parsers.pixel_process import pixels_in_slices
 from meshinfer.wire.images import Image, ImageLayout
 
 _POLL_SECONDS = 0.01

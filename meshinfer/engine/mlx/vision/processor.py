@@ -15,13 +15,13 @@ import numpy as np
 import PIL.Image
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.documents.pixel_process import pixels_of
 from meshinfer.engine.mlx.loading.headers import directory_with
 from meshinfer.engine.mlx.vlm import mistral5_images
 from meshinfer.engine.mlx.vlm.loading import import_for
 from meshinfer.models.formats.config import write_json
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.vision import VISION_FAMILIES, is_bidirectional
+from meshinfer.parsers.pixel_process import pixels_of
 from meshinfer.text.files import read_object, template_sources
 from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.templates.images import ImageTemplate

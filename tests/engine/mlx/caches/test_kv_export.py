@@ -12,12 +12,12 @@ import pytest
 from mlx_lm.models.cache import RotatingKVCache
 
 from meshinfer.base.errors import BadInput, OutOfMemory, ProtocolError
-from meshinfer.caches.blocks import BlockNames, KvBlock
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.engine.mlx.steps.captured_steps import _CapturedStep
+from meshinfer.prefix_cache.blocks import BlockNames, KvBlock
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.records import Sampling
 from tests import slow_except

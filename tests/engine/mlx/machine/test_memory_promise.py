@@ -18,14 +18,14 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.stepping import MlxStage, as_tensors
+from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.first_stage import FirstStage
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.batching import Forward
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, activation_bytes, cache_bytes, seat_memory
 from meshinfer.planning.model_card import ModelCard, with_kv_format
-from meshinfer.testing.cards import node_card
-from meshinfer.testing.first_stage import FirstStage
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import DIRECT, Placement, Seat

@@ -12,10 +12,10 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
-from meshinfer import runner
 from meshinfer.engine.mlx.loading.structure import arrays_in
 from meshinfer.engine.mlx.machine import buffer_trial, memory
 from meshinfer.engine.mlx.steps import step_parts
+from meshinfer.runner import main as runner
 from meshinfer.wire.records import OpenSession, Sampling
 from tests.engine.mlx import gpu_path_kit
 from tests.engine.mlx.gpu_path_kit import DeviceLog, Instance, compilation, on_a_cpu

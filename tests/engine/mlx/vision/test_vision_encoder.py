@@ -11,12 +11,12 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.documents import pixel_process
 from meshinfer.engine.mlx.cpu.library import KernelStatus
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.vision import tower
 from meshinfer.engine.mlx.vision.encoder import MlxVisionEncoder
 from meshinfer.models.formats.vision import VISION_FAMILIES
+from meshinfer.parsers import pixel_process
 from meshinfer.wire.images import Image
 from tests.engine.mlx import vision_models
 from tests.engine.mlx.gpu_path_kit import compilation, path

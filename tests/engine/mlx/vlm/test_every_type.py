@@ -21,11 +21,11 @@ from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.vlm.general_caches import ForeignCache
 from meshinfer.engine.mlx.vlm.loading import load_text_model
 from meshinfer.engine.mlx.vlm.mistral5 import _fused_update
+from meshinfer.extras.simulator.cards import model_card
 from meshinfer.models.formats.extras import VLM_FAMILIES
 from meshinfer.models.formats.runnable import is_supported
 from meshinfer.planning.capacity.memory import Arithmetic, fuses_attention
 from meshinfer.planning.vlm_types import _GENERAL_TYPES, _OTHER_NAMES, REFUSED_TYPES
-from meshinfer.testing.cards import model_card
 from tests import slow_except
 from tests.engine.mlx.caches.test_kv_export import assert_imports_continue_alike
 from tests.engine.mlx.every_model import Outcome

@@ -1,0 +1,1 @@
+"""Changes to stored models that also affect running ones: deletions, changed sources, and two models with one id."""

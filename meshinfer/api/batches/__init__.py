@@ -1,1 +1,0 @@
-"""OpenAI's Files and Batches, which are detached requests on disk (`serving.detached`). Read `job` first."""

@@ -1,1 +1,0 @@
-"""Handles the documents in requests. `images/parts.py` finds them, and the package `meshinfer.documents` reads them."""

@@ -1,0 +1,110 @@
+"""POST /page/failover: where an open page can continue if this node is lost, and the token that admits it there.
+
+The page does not keep a client's key, and a browser sends its cookie to one host only. So the page gets a token:
+
+    mi-page.KEY_ID.EXPIRY.SIGNATURE
+
+Every member treats the token as that client's key. It is signed with the current mesh key, so nodes store nothing, and
+a removed laptop can neither make nor check one. It ends when it expires, when its key is removed, or when the mesh key
+changes. The owner's key belongs to one node, and gets no token.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+import time
+from collections.abc import Callable
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
+
+from meshinfer.api.backend import Backend
+from meshinfer.api.http.routing import Endpoints, route
+from meshinfer.api.security.client_keys import ID_DIGITS, KEY_PREFIX, client_key_id, hash_by_id
+from meshinfer.base.errors import NodeLeaving
+from meshinfer.node.records.registry import ModelRegistry
+from meshinfer.transport.mesh_key import MeshKey
+
+_TOKEN_SECONDS = 7 * 86400
+"""Covers a phone that is locked for a weekend, and clocks that differ by days. Raising it prolongs an unused token."""
+
+_PREFIX = f"{KEY_PREFIX}page."
+"""Starts like a client's key, so that an invalid token is rejected instead of being ignored as a placeholder."""
+_TOKEN = re.compile(rf"{re.escape(_PREFIX)}([0-9a-f]{{{ID_DIGITS}}})\.([0-9]{{1,16}})\.[0-9a-f]+")
+
+
+class FailoverTokens:
+    """Makes and checks failover tokens."""
+
+    def __init__(
+        self, registry: ModelRegistry, mesh_key: Callable[[], MeshKey], now: Callable[[], float] = time.time
+    ) -> None:
+        """`registry` holds the client keys, `mesh_key` returns the current mesh key, and `now` the Unix time."""
+        self._registry, self._mesh_key, self._now = registry, mesh_key, now
+
+    def new_token(self, key_id: str) -> str | None:
+        """Create a token for a client's key. Returns None if no valid key has this id."""
+        return self._token(key_id, int(self._now()) + _TOKEN_SECONDS)
+
+    def client_key_id(self, token: str) -> str:
+        """The id of the client's key that `token` stands for. Empty unless the token is valid."""
+        parts = _TOKEN.fullmatch(token)
+        if parts is None or self._now() >= int(parts[2]):
+            return ""
+        return parts[1] if hmac.compare_digest(token, self._token(parts[1], int(parts[2])) or "") else ""
+
+    def _token(self, key_id: str, expiry: int) -> str | None:
+        if not (key_hash := hash_by_id(self._registry.records, key_id)):
+            return None
+        # Sign the key's full hash, because the key of an open mesh is public.
+        signature = self._mesh_key().mac(b"page failover", key_hash.encode(), str(expiry).encode())
+        return f"{_PREFIX}{key_id}.{expiry}.{signature[:16].hex()}"
+
+
+class FailoverNode(TypedDict):
+    node_id: str
+    name: str
+
+
+class FailoverTarget(FailoverNode):
+    url: str
+
+
+class PageFailover(TypedDict):
+    """This `node`, and the `others` whose API is open.
+
+    They accept `token` as the caller's key for `expires_in` seconds. It is null unless the caller used a client's key.
+    """
+
+    node: FailoverNode
+    token: str | None
+    expires_in: int
+    others: list[FailoverTarget]
+
+
+class FailoverApi(Endpoints):
+    """Serves POST /page/failover."""
+
+    def __init__(self, backend: Backend, tokens: FailoverTokens) -> None:
+        self._backend, self._tokens = backend, tokens
+
+    @route("POST", "/page/failover", answer=PageFailover)
+    async def _failover(self, request: Request) -> Response:
+        """The other nodes at which the page can continue, and a token that they accept in place of a client's key."""
+        own, topology = self._backend.node_id, self._backend.topology()
+        own_card = topology.by_id.get(own)
+        if own_card is None or own_card.leaving:  # the page must not choose this node
+            raise NodeLeaving("this node is leaving", do="ask another node")
+        answer: PageFailover = {
+            "node": {"node_id": own, "name": own_card.name},
+            "token": self._tokens.new_token(client_key_id(request)),
+            "expires_in": _TOKEN_SECONDS,
+            "others": [
+                {"node_id": card.node_id, "name": card.name, "url": card.api_url}
+                for card in topology.nodes
+                if card.node_id != own and card.api_url and not card.leaving
+            ],
+        }
+        return JSONResponse(answer, headers={"cache-control": "no-store"})

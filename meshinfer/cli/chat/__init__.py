@@ -1,0 +1,1 @@
+"""`meshinfer run` and `chat`: one question, or a conversation in the terminal. Start with `command.py`."""

@@ -1,0 +1,241 @@
+"""Arranges the cells of a table in columns and rows, so that empty cells stay empty. Pure."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, pairwise
+
+from meshinfer.extras.documents.pdf.words import HALF_LINE_EMS, UNORDERED, Row, Word, pitch_ems, right_edge, split
+
+Span = tuple[float, float]
+_Line = list[Row]
+"""The cells on one baseline. Once they are placed, there is one for each column, which may be empty."""
+_IsBorder = Callable[[Word, Word], bool]
+
+_ALIGNED_POINTS = 1.0
+"""Edges that are nearer count as aligned. Glyphs' boxes differ by up to this much."""
+_WRAP_EMS = 1.8
+"""Lines that are further apart are not one wrapped cell. A line spacing of 1.5 gives 1.73."""
+_HEADER_LINES = 5
+_FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
+_NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3})?")
+
+
+def has_repeated_header(text: str) -> bool:
+    """Whether a Markdown table repeats a column's name, as tables do that stand side by side and are read as one.
+
+    Groups of numbers repeat their names too. So it must be the first column, or have a column of words in between.
+    """
+    for found in _FIRST_ROWS.finditer(text):
+        header, cells = (row.split(" | ") for row in found.groups())
+        for at, name in enumerate(header):
+            first = header.index(name)
+            is_apart = at - first > 1 and name[:1].isalpha() and name != header[at - 1]
+            if is_apart and (not first or any(cell[:3].isalpha() for cell in cells[first + 1 : at])):
+                return True
+    return False
+
+
+def span_of(cell: Row) -> Span:
+    return cell[0].left, right_edge(cell)
+
+
+def overlapped(cell: Row, columns: Sequence[Span]) -> list[int]:
+    left, right = span_of(cell)
+    return [index for index, (begin, end) in enumerate(columns) if begin < right and left < end]
+
+
+@dataclass(frozen=True, slots=True)
+class PageTable:
+    columns: Sequence[Span]
+    lines: Sequence[_Line]
+    text: Callable[[Row], str]
+
+    @classmethod
+    def of(
+        cls, lines: Sequence[_Line], earlier: Sequence[Span], is_loose: _IsBorder, text: Callable[[Row], str]
+    ) -> PageTable | None:
+        """Place the cells of these lines. None if only one line has several, and continues no table.
+
+        Args:
+            lines: the cells that wide gaps separate.
+            earlier: the columns of the table before. After a page break, they may be all that tells debit from credit.
+            is_loose: whether a gap is wider than a space.
+            text: writes the words of a cell.
+        """
+        has_several = sum(len(line) > 1 for line in lines) > 1
+        lines = _split_at_corridors(lines, is_loose)
+        if len(earlier) > 2 and all(_is_aligned(line, earlier) for line in lines):
+            columns = earlier
+        elif has_several:
+            columns = _with_headers_joined(_columns_of(lines), lines, text)
+        else:
+            return None
+        return cls(columns, [_placed(line, columns, is_loose) for line in lines], text)
+
+    def markdown(self) -> list[str]:
+        rows = (
+            [" ".join(map(self.text, filter(None, cell))) for cell in zip(*lines, strict=True)]
+            for lines in self._rows()
+        )
+        header, *body = ("| " + " | ".join(text.replace("|", r"\|") for text in row) + " |" for row in rows)
+        return [header, "|" + "---|" * len(self.columns), *body]
+
+    def _rows(self) -> Iterator[Sequence[_Line]]:
+        """Group the lines of wrapped cells. The content stream finishes such a cell before it begins the next."""
+        orders = [[word.order for word in chain(*line) if word.order < UNORDERED] for line in self.lines]
+        groups: list[list[_Line]] = []
+        latest = -1
+        for index, line in enumerate(self.lines):
+            is_interleaved = min(chain(*orders[index : index + 3]), default=UNORDERED) < latest
+            overlaps = index and pitch_ems([*chain(*self.lines[index - 1])], [*chain(*line)]) < HALF_LINE_EMS
+            if not groups or not (is_interleaved or overlaps or self._continues(groups[-1], line)):
+                groups.append([])
+                latest = -1
+            groups[-1].append(line)
+            latest = max([latest, *orders[index]])
+        for lines in groups:
+            is_header = lines is groups[0] and len(lines) <= _HEADER_LINES and len(groups) > 2
+            yield from [lines] if len(lines) == 1 or self._is_one_row(lines, is_header) else ([line] for line in lines)
+
+    def _continues(self, above: Sequence[_Line], line: _Line) -> bool:
+        """Whether a line goes on with a row's first or last cell. The content stream does not show that."""
+        if line[0] and not any(above[-1][1:]) and self.text(line[0])[0].islower():
+            return self._is_wrapped([above[-1][0], line[0]], self.columns[0])
+        *others, last = line
+        before = None if any(others) else next((each[-1] for each in reversed(above) if each[-1]), None)
+        return before is not None and self._is_wrapped([before, last], self.columns[-1])
+
+    def _is_one_row(self, lines: Sequence[_Line], is_header: bool) -> bool:
+        """Tell wrapped cells from a table that was written column by column, or a form whose entries come last."""
+        cells = [[*filter(None, cell)] for cell in zip(*lines, strict=True)]
+        wrapped = [cell for cell in cells if len(cell) > 1]
+        if len(wrapped) == 1 and len(wrapped[0]) == 2 and len(lines) == 3:  # centred on the row's other cells
+            return True
+        if is_header or (len(wrapped) == 1 and len(wrapped[0]) <= _HEADER_LINES):  # these may have line breaks
+            return all(map(self._has_one_number, cells))
+        has_single_line = any(len(cell) == 1 for cell in cells) or len({*map(len, wrapped)}) > 1
+        runs_on = any(self.text(line)[0].islower() for cell in wrapped for line in cell[1:])
+        return (has_single_line or runs_on) and all(map(self._is_wrapped, cells, self.columns))
+
+    def _has_one_number(self, lines: Sequence[Row]) -> bool:
+        return sum(bool(_NUMBER.fullmatch(self.text(line))) for line in lines) < 2
+
+    def _is_wrapped(self, lines: Sequence[Row], column: Span) -> bool:
+        """Whether each line was too full for the next one's first word."""
+        return self._has_one_number(lines) and all(
+            right_edge(above) - above[0].left + line[0].right - line[0].left + line[0].size > column[1] - column[0]
+            and pitch_ems(above, line) < _WRAP_EMS
+            for above, line in pairwise(lines)
+        )
+
+
+def _free_spans(spans: Sequence[Span]) -> Iterator[Span]:
+    (_, edge), *others = sorted(spans)
+    for left, right in others:
+        if left > edge:
+            yield edge, left
+        edge = max(edge, right)
+
+
+def _split_at_corridors(lines: Sequence[_Line], is_loose: _IsBorder) -> list[_Line]:
+    """Split cells at loose gaps that no line of the table covers."""
+    corridors = [*_free_spans([span_of(piece) for cell in chain(*lines) for piece in split(cell, is_loose)])]
+
+    def is_border(before: Word, after: Word) -> bool:
+        return is_loose(before, after) and any(before.right <= a and b <= after.left for a, b in corridors)
+
+    return [[part for cell in line for part in split(cell, is_border)] for line in lines]
+
+
+def _columns_of(lines: Sequence[_Line]) -> list[Span]:
+    """The extent of each column. Borders lie where no cell does, or between neighbours where few cells span them."""
+    spans = [[*map(span_of, line)] for line in lines]
+    lefts, rights = map(sorted, zip(*chain(*spans), strict=True))
+    borders = [(a + b) / 2 for a, b in _free_spans([*chain(*spans)])]
+
+    def covering(x: float) -> int:
+        return bisect_right(lefts, x) - bisect_right(rights, x)
+
+    def has_border(left: float, right: float) -> bool:
+        return bisect_left(borders, left) < bisect_left(borders, right)
+
+    gaps = [(before[1], after[0]) for line in spans for before, after in pairwise(line)]
+    gaps = sorted((gap for gap in gaps if not has_border(*gap)), key=lambda gap: gap[1] - gap[0])
+    for left, right in gaps:
+        if not has_border(left, right):
+            x = min([left, *rights[bisect_left(rights, left) : bisect_left(rights, right)]], key=covering)
+            if covering(x) <= max(2 * sum(a <= x < b and not has_border(a, b) for a, b in gaps), len(lines) / 4):
+                insort(borders, x)
+    columns: dict[int, Span] = {}
+    for left, right in chain(*spans):
+        if (at := bisect_left(borders, left)) == bisect_left(borders, right):
+            begin, end = columns.get(at, (left, right))
+            columns[at] = min(begin, left), max(end, right)
+    return sorted(columns.values())
+
+
+def _with_headers_joined(columns: list[Span], lines: Sequence[_Line], text: Callable[[Row], str]) -> list[Span]:
+    """Join a header without values to the values beside it. A header may be centred over right-aligned numbers."""
+    filled: list[list[int]] = [[] for _ in columns]
+    with_numbers: set[int] = set()
+    for index, line in enumerate(lines):
+        for cell in line:
+            filled[at := _column_for(cell, columns)].append(index)
+            if index < _HEADER_LINES and _NUMBER.fullmatch(text(cell)):
+                with_numbers.add(at)
+    headers = [at for at, own in enumerate(filled) if own and own[-1] < _HEADER_LINES and at not in with_numbers]
+
+    def neighbours(at: int) -> list[int]:
+        return [
+            other
+            for other in (at - 1, at + 1)
+            if 0 <= other < len(columns) and min(filled[other], default=0) > filled[at][-1]
+        ]
+
+    headers = [*filter(neighbours, headers)]
+    # A column's text may be nearer to the next header than to its own, so a side that suits all headers wins.
+    sides = [side for side in (-1, 1) if all(at + side in neighbours(at) for at in headers)]
+    joined = dict(enumerate(columns))
+    for at in headers:
+        free = [other for other in neighbours(at) if other in joined and (len(sides) != 1 or other == at + sides[0])]
+        if free and at in joined:
+            other = min(free, key=lambda other: abs(sum(columns[other]) - sum(columns[at])))
+            joined[at] = min(columns[at][0], columns[other][0]), max(columns[at][1], joined.pop(other)[1])
+    return [*joined.values()]
+
+
+def _is_aligned(line: _Line, columns: Sequence[Span]) -> bool:
+    """Whether each cell is in a column of its own, at its left edge, its right edge or its centre."""
+    found = [overlapped(cell, columns) for cell in line]
+    if any(len(each) != 1 for each in found) or len({each[0] for each in found}) < len(found):
+        return False
+    shifts = (
+        (left - columns[at][0], right - columns[at][1])
+        for (left, right), (at,) in zip(map(span_of, line), found, strict=True)
+    )
+    return all(min(abs(a), abs(b), abs(a + b)) < _ALIGNED_POINTS for a, b in shifts)
+
+
+def _placed(line: _Line, columns: Sequence[Span], is_loose: _IsBorder) -> _Line:
+    """The words of each column. A cell that spans several is split where another seems to begin."""
+
+    def is_border(before: Word, after: Word) -> bool:
+        return is_loose(before, after) or any(abs(after.left - left) < _ALIGNED_POINTS for left, _ in columns)
+
+    placed: _Line = [[] for _ in columns]
+    for cell in line:
+        for piece in split(cell, is_border) if len(overlapped(cell, columns)) > 1 else [cell]:
+            placed[_column_for(piece, columns)] += piece
+    return placed
+
+
+def _column_for(cell: Row, columns: Sequence[Span]) -> int:
+    """The first column that the cell overlaps by more than a little, or else the nearest."""
+    left, right = span_of(cell)
+    overlaps = [min(right, end) - max(left, begin) for begin, end in columns]
+    least = min(max(overlaps), max(overlaps) / 3)
+    return next(index for index, overlap in enumerate(overlaps) if overlap >= least)

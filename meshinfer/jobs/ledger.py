@@ -1,0 +1,570 @@
+"""Decides which copies a node holds, who their deputies are, and when the node takes one over. Pure.
+
+    client ──▶ origin ──▶ instance       runs the request, and writes its journal
+       ╎         │ journal (`outboxes`)
+       ╎         ▼
+       ╰╌╌╌╌▶ holders                    the deputy, and every node at which a client has read the request
+
+The *deputy* keeps the backup copy. It is the first other laptop by rendezvous hashing of the request's id. A client
+always reads the copy on its own node, which thereby becomes a holder. When the origin is lost, leaves or restarts, the
+holders compare their copies. The one with the most advanced copy takes over with the next epoch, and chooses a new
+deputy. Requests that have ended are treated alike, so their copies are restored too. If two origins meet after a
+partition, `journal.reconcile` decides.
+
+Each method is an event. It changes the store, and queues `effects`, which the driver carries out before the next event.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
+
+from meshinfer.base.ids import NodeId, SessionId
+from meshinfer.jobs.effects import CopyEffect, CopyPeer, CopyView, LedgerEffect, SendJournal, SendTombstones
+from meshinfer.jobs.journal import Diverged, Fork, Journal, reconcile
+from meshinfer.jobs.privacy import CopyPrivacy
+from meshinfer.jobs.store import CopyStore, HolderState, RequestCopy
+from meshinfer.jobs.tombstones import Tombstones, name_of
+from meshinfer.node.election import elect
+from meshinfer.wire.detached import (
+    MAX_HOLDERS,
+    HeldCopy,
+    JournalAck,
+    JournalUpdate,
+    JournalVersion,
+    RequestHeader,
+    RequestSummary,
+    Tombstone,
+    request_of_result_file,
+    result_file_ids,
+)
+from meshinfer.wire.requests import Waiting
+
+WAVE = 8
+"""Number of nodes that are asked for a copy at once. In a large mesh, the deputy is among the first."""
+ARRIVAL_SECONDS = 60.0
+"""A partly received copy is dropped after this long without an update, because its origin must have dropped it."""
+_RETURN_SECONDS = 60.0
+"""How long a client that has read another version is told to retry, while an absent laptop may have that version."""
+_WANTED_PARTS = 128
+"""Maximum number of parts that one acknowledgement asks for. They take 2.3 KB of it."""
+_REFUSED, _FULL, _OFF = JournalAck("refused"), JournalAck("full"), JournalAck("off")
+
+
+class CopyLedger:
+    """The copies of one node. `is_same` tells whether two versions of an event differ only in statistics."""
+
+    def __init__(self, store: CopyStore, tombstones: Tombstones, is_same: Callable[[bytes, bytes], bool]) -> None:
+        self.store, self.tombstones, self._is_same = store, tombstones, is_same
+        self.effects = deque[LedgerEffect]()
+        self.peers: Mapping[NodeId, CopyPeer] = {}
+        self.incoming: dict[str, tuple[RequestCopy, int]] = {}
+        """Versions that are still arriving, each with the length at which it is complete enough to use."""
+        self.uploads: dict[Journal, RequestHeader] = {}
+        """The journals that hold the parts of uploads in progress."""
+        self.unconfirmed: dict[str, RequestCopy] = {}
+        """The copies whose origin may be lost or outdated. The driver asks their holders, and calls `settle`."""
+        self._handed_over: set[str] = set()
+        """During this node's removal: the ids of the owner's copies that another laptop is known to have."""
+
+    # --- the origin -----------------------------------------------------------------------------
+
+    def open(self, header: RequestHeader, view: CopyView, *, is_copied: bool) -> RequestCopy:
+        """Add a request of this node's client."""
+        if old := self.store.get(header.request_id):
+            self.drop(old)
+        header = replace(header, laptop_id="" if header.client_key_id else view.node_id)
+        version, journal = JournalVersion(1, view.node_id, view.incarnation), self._new_journal(header)
+        copy = RequestCopy(header, version, journal, view.wall_time, is_origin=True, is_copied=is_copied)
+        copy.is_own = not header.client_key_id
+        self.store.add(copy)
+        self._choose_deputy(copy, view)
+        for holder in copy.holders.values():
+            holder.is_current = header.unread_seconds > 0  # a running request's id waits for its copy
+        self.effects.append("copies")
+        return copy
+
+    def acknowledged(self, copy: RequestCopy, ack: JournalAck, view: CopyView) -> None:
+        copy.learn_laptop(ack.laptop_id)
+        if ack.is_read:
+            copy.read_at = view.now
+        for node in ack.unlisted:
+            if node != view.node_id and node not in copy.holders and len(copy.holders) < MAX_HOLDERS:
+                self._add_holder(copy, node)
+                self.effects.append(SendJournal(copy, node, is_urgent=False))
+        if ack.status == "outdated":
+            self.seek_origin(copy)
+        elif ack.status != "held":
+            self._choose_deputy(copy, view)
+            self.effects.append("refusals")
+        if ack.status != "held" or (ack.passes_fork and copy.journal.fork) or ack.is_cancelled > copy.is_cancelled:
+            copy.passes_fork |= ack.passes_fork
+            copy.is_cancelled |= ack.is_cancelled
+            self.effects.append(CopyEffect("changed", copy))
+        else:
+            self.effects.append(CopyEffect("acknowledged", copy))
+
+    def is_copied(self, copy: RequestCopy, length: int) -> bool:
+        """Whether a holder has the journal's first `length` bytes, or no holder can receive them at present."""
+        live = [each for node, each in copy.holders.items() if node in self.peers and not each.is_refusing]
+        return not (live and copy.is_origin) or any(each.usable >= length for each in live)
+
+    def is_undisputed(self, copy: RequestCopy) -> bool:
+        """Whether this node is the origin, and has no sign that another version may prevail."""
+        live = (each for node, each in copy.holders.items() if node in self.peers and not each.is_refusing)
+        is_questioned = copy.request_id in self.unconfirmed or copy.request_id in self.incoming
+        return copy.is_origin and not is_questioned and (copy.journal.has_result or all(each.usable for each in live))
+
+    def refused_copies(self) -> list[RequestCopy]:
+        """The requests that have no second copy, because every laptop that could be their deputy has refused one."""
+        deputies = self._deputies()
+
+        def is_refused(copy: RequestCopy) -> bool:
+            refusing = {node for node, each in copy.holders.items() if each.is_refusing}
+            has_second = any(node in self.peers or copy.holders[node].usable for node in copy.holders.keys() - refusing)
+            return copy.is_origin and not has_second and not deputies.isdisjoint(refusing)
+
+        return list(filter(is_refused, self.store))
+
+    def offer_again(self, copy: RequestCopy) -> None:
+        for holder in copy.holders.values():
+            holder.is_refusing = False
+        self.effects.append(SendJournal(copy))
+
+    def may_return(self, copy: RequestCopy, view: CopyView) -> bool:
+        """Whether the version from which this aborted copy has diverged may still be running on an absent holder."""
+        absent = {*copy.holders, *(() if copy.is_origin else (copy.version.origin,))} - self.peers.keys() - view.hung_up
+        is_open = isinstance(copy.journal.abort, Diverged) and not copy.journal.is_lost
+        return is_open and bool(absent) and view.wall_time < copy.touched_at + _RETURN_SECONDS
+
+    def diverge(self, copy: RequestCopy, view: CopyView, *, is_lost: bool = False) -> None:
+        """Abort this version. Otherwise a reader could close its fork, and readers of other versions go undetected."""
+        what = "the response was continued on another laptop, which lacked the part already sent"
+        copy.journal.drop_unusable()
+        copy.journal.fail(Diverged(what, do="send the request again"), is_lost=is_lost)
+        copy.touched_at = view.wall_time
+        self.effects += CopyEffect("stop", copy), CopyEffect("changed", copy)
+        if not copy.is_origin:
+            self._take_over(copy, copy.version.epoch, view)
+
+    def _deputies(self) -> set[NodeId]:
+        return {node for node, peer in self.peers.items() if peer.may_be_deputy}
+
+    def _choose_deputy(self, copy: RequestCopy, view: CopyView) -> None:
+        willing = self._deputies() - {node for node, holder in copy.holders.items() if holder.is_refusing}
+        if copy.is_copied and willing and willing.isdisjoint(copy.holders):
+            self._add_holder(copy, elect(copy.request_id, willing - view.unresponsive or willing)[0])
+
+    def _add_holder(self, copy: RequestCopy, node: NodeId) -> None:
+        if node not in copy.holders and len(copy.holders) >= MAX_HOLDERS:
+            del copy.holders[min(copy.holders, key=lambda each: (each in self.peers, copy.holders[each].is_current))]
+        copy.holders.setdefault(node, HolderState()).is_refusing = False
+
+    def _take_over(self, copy: RequestCopy, epoch: int, view: CopyView, others: Iterable[NodeId] = ()) -> None:
+        journal = copy.journal
+        nodes = dict.fromkeys((*others, copy.version.origin, *copy.holders, *sorted(copy.unlisted)))
+        copy.holders = {node: HolderState() for node in [each for each in nodes if each != view.node_id][:MAX_HOLDERS]}
+        copy.version = JournalVersion(epoch + 1, view.node_id, view.incarnation)
+        copy.is_origin, copy.has_resigned, copy.successor = True, False, None
+        self.unconfirmed.pop(copy.request_id, None)
+        journal.drop_unusable()
+        if not journal.is_ended:
+            journal.add_fork(Fork(journal.events, is_takeover=True))
+            self.effects.append(CopyEffect("run", copy))
+        self._choose_deputy(copy, view)
+        self.effects.append(CopyEffect("changed", copy))
+
+    # --- a holder -------------------------------------------------------------------------------
+
+    def receive(
+        self,
+        peer: NodeId,
+        update: JournalUpdate,
+        view: CopyView,
+        privacy: CopyPrivacy,
+        *,
+        is_awaited: bool = False,
+        is_writable: bool = True,
+    ) -> JournalAck:
+        """Apply a journal update from `peer`, and return its acknowledgement.
+
+        `is_awaited` says that a client of this node is waiting for the copy, and `is_writable` that the storage has
+        room.
+        """
+        header, own = update.header, self.store.get(update.header.request_id)
+        if tombstone := self.tombstones.covering(header):
+            self.effects.append(SendTombstones([peer], [tombstone]))
+            return _REFUSED
+        incoming, length = self.incoming.get(header.request_id) or (None, 0)
+        holds_for_others = privacy.stores_cache and not view.is_departing
+        if privacy.forbids(header) or not (own or incoming or holds_for_others or is_awaited):
+            return _REFUSED if privacy.stores_cache else _OFF
+        if own:
+            own.learn_laptop(header.laptop_id)
+        if any(each and each.version > update.version for each in (own, incoming)):
+            if own and own.is_origin:
+                self._add_holder(own, peer)
+                self.effects.append(SendJournal(own, peer))
+            return JournalAck("outdated")
+        copy = next((each for each in (own, incoming) if each and each.version == update.version), None)
+        if copy is None:
+            self._drop_incoming(header.request_id)
+        is_new = not (own or copy)
+        if own is None or own is copy:
+            has_room = self.store.takes(update, is_new=is_new)
+        else:  # the update replaces this node's version, so only the difference in size counts
+            has_room = bool(copy) or self.store.takes_more(update.size_bytes - own.size_bytes, header.client_key_id)
+        if not has_room or (not is_writable and (is_new or update.parts)):
+            return self._refuse(peer, update, view)
+        if copy is None:
+            copy = RequestCopy(header, update.version, self._new_journal(header), view.wall_time, is_origin=False)
+            self.incoming[header.request_id] = _, length = copy, update.length
+            self.effects.append("copies")
+        copy.journal.receive(update.offset, update.data, update.parts, is_ended=update.is_ended)
+        copy.touched_at, copy.heard_at, copy.waiting = view.wall_time - update.age_seconds, view.now, update.waiting
+        copy.holders = {node: HolderState() for node in update.holders if node != view.node_id}
+        if copy is not own and self.store.is_overfull and not self.store.admits(update.size_bytes, ""):
+            self._drop_incoming(header.request_id)  # it would displace a running request
+            return _FULL
+        self.make_room(view.wall_time)
+        if copy.is_dropped:
+            return _FULL
+        if copy is not own:
+            if copy.journal.usable < (update.length if update.is_ended else length):
+                return _ack(copy, usable=0)
+            copy = self._accept(copy, view)
+            if copy.is_origin:
+                return JournalAck("outdated")
+        is_sender = header.needs_sender and header.laptop_id == view.node_id
+        if is_sender and not (update.is_ended or view.is_leaving or view.is_departing):
+            self._take_over(copy, copy.version.epoch, view, (peer,))
+            return JournalAck("outdated")
+        if peer not in self.peers or (update.has_resigned and copy.journal.usable == update.length):
+            self.seek_origin(copy)
+        self.effects.append(CopyEffect("changed", copy))
+        return _ack(copy, copy.journal.usable)
+
+    def _refuse(self, peer: NodeId, update: JournalUpdate, view: CopyView) -> JournalAck:
+        """Refuse an update for lack of room.
+
+        If this node is the origin of an older version, the request now has two origins. This node then stops its
+        version and treats `peer` as the origin, unless its version has a result and the peer's is still running.
+        """
+        self._drop_incoming(update.header.request_id)
+        own = self.store.get(update.header.request_id)
+        if not (own and own.is_origin and own.version < update.version):
+            return _FULL
+        if own.journal.has_result and not update.is_ended:
+            self._take_over(own, update.version.epoch, view, (peer,))
+            return JournalAck("outdated")
+        own.is_origin, own.successor, own.heard_at = False, peer, view.now
+        self.unconfirmed.pop(own.request_id, None)
+        self.effects += CopyEffect("stop", own), CopyEffect("changed", own)
+        return _FULL
+
+    def not_saved(
+        self, peer: NodeId, update: JournalUpdate, ack: JournalAck, view: CopyView, *, has_older: bool
+    ) -> JournalAck:
+        """Correct the acknowledgement of an update that the storage could not save.
+
+        `has_older` says whether the storage has saved an earlier state of the request.
+        """
+        request_id = update.header.request_id
+        if ack.status != "held" or (has_older and not (update.data or update.parts)):
+            return ack
+        if (copy := self.store.get(request_id)) and not (has_older or copy.is_origin):
+            self.drop(copy, is_evicted=True)
+        return self._refuse(peer, update, view)
+
+    def _accept(self, later: RequestCopy, view: CopyView) -> RequestCopy:
+        """Add a version that has arrived, or reconcile it with this node's copy. Returns the copy in the store."""
+        del self.incoming[later.request_id]
+        if (own := self.store.get(later.request_id)) is None:
+            self.store.add(later)
+            return later
+        decision = reconcile(own.journal, own.served, later.journal, self._is_same)
+        if decision == "adopt":
+            self.effects.append(CopyEffect("stop", own))
+            own.journal.close()
+            own.unlisted = {own.version.origin, *own.holders} - {view.node_id, later.version.origin, *later.holders}
+            own.version, own.journal, own.holders, own.released = later.version, later.journal, later.holders, 0
+            own.touched_at, own.heard_at, own.waiting = later.touched_at, later.heard_at, later.waiting
+            own.is_origin, own.successor = False, None
+            self.unconfirmed.pop(own.request_id, None)
+            return own
+        later.journal.close()
+        own.passes_fork |= decision == "keep read"
+        if decision == "diverged":
+            own.is_origin = True
+            self.diverge(own, view, is_lost=True)
+        self._take_over(own, later.version.epoch, view, (later.version.origin, *later.holders))
+        return own
+
+    def restored(self, copy: RequestCopy) -> None:
+        """Handle a copy that was loaded from disk: apply its tombstones, and look for its origin.
+
+        The copy may have been deleted just before a crash, without the deletion reaching the disk.
+        """
+        if self.tombstones.covering(copy.header):
+            self.drop(copy)
+        else:
+            self._erase_results(copy.request_id, copy.journal)
+            self.seek_origin(copy)
+            self.effects.append("copies")
+
+    # --- finding origins ------------------------------------------------------------------------
+
+    def asked_for(self, peer: NodeId, copy: RequestCopy, view: CopyView, *, is_saved: bool) -> HeldCopy:
+        """Handle a query from `peer`, which wants the copy or is looking for its origin.
+
+        An origin replies with `can_take_over` only once it has saved the copy, because a node that is being removed
+        then gives up its own.
+        """
+        if copy.is_origin:
+            self._add_holder(copy, peer)
+            self.effects.append(SendJournal(copy, peer))
+        else:
+            self.seek_origin(copy)
+        is_origin = copy.is_origin and not copy.has_resigned
+        is_staying = not (view.is_leaving or view.is_departing) and (is_saved or not is_origin)
+        return HeldCopy(copy.header.request_id, copy.version, copy.journal.usable, is_origin, is_staying)
+
+    def seek_origin(self, copy: RequestCopy) -> None:
+        is_outdated = any(each.is_refusing for each in copy.holders.values())
+        if (is_outdated or not copy.is_origin) and copy.request_id not in self.unconfirmed and not copy.is_dropped:
+            self.unconfirmed[copy.request_id] = copy
+            self.effects.append("unconfirmed")
+
+    def latest(self, summaries: Iterable[RequestSummary], privacy: CopyPrivacy) -> list[RequestSummary]:
+        """For each request, the summary of the version that will prevail, by the same order as in `reconcile`.
+
+        A node that has just returned may still have deleted requests, or a later epoch of one that has ended elsewhere.
+        """
+        valid = (
+            each for each in summaries if not (self.tombstones.covering(each.header) or privacy.forbids(each.header))
+        )
+        ordered = sorted(valid, key=lambda each: (each.has_result, each.version, each.events))
+        return list({each.header.request_id: each for each in ordered}.values())
+
+    def nodes_to_ask(self, copy: RequestCopy) -> set[NodeId]:
+        return set(self.peers) if len(self.peers) <= WAVE else self.peers.keys() & {copy.origin, *copy.holders}
+
+    def settle(
+        self, copy: RequestCopy, others: Mapping[NodeId, HeldCopy], view: CopyView, *, is_origin_silent: bool
+    ) -> None:
+        """Take over an unconfirmed copy if the nodes that were asked have neither an origin nor a better copy."""
+        origins = {node for node, each in others.items() if each.is_origin and each.version >= copy.version}
+        if copy.is_origin or origins:
+            # A later origin has just been asked to send its version, which replaces this one.
+            if copy.is_origin or copy.origin in self.peers:
+                self.unconfirmed.pop(copy.request_id, None)
+            staying = {node for node in origins & self._deputies() if others[node].can_take_over}
+            if view.is_departing and not copy.is_origin and copy.origin in staying:
+                self._give_up(copy)
+            return
+        is_blind = view.is_resuming or (copy.heard_at == -math.inf and not view.has_met_peers)
+        if is_blind or view.is_leaving or (is_origin_silent and copy.origin in self.peers):
+            return
+        ranks = {node: (each.version, each.usable, True) for node, each in others.items() if each.can_take_over}
+        ranks[view.node_id] = copy.version, copy.journal.usable, not view.is_departing
+        if max(elect(copy.request_id, ranks), key=ranks.__getitem__) == view.node_id:
+            self._take_over(copy, copy.version.epoch, view, others)
+
+    def follow_peers(self, peers: Mapping[NodeId, CopyPeer], view: CopyView) -> None:
+        """React to the nodes that have come, gone or restarted."""
+        changed = {node for node in (*peers, *self.peers) if peers.get(node) != self.peers.get(node)}
+        self.peers = peers
+        self.effects.append(SendTombstones(sorted(changed & self._neighbours(view)), self.tombstones.names()))
+        for request_id, (copy, _) in tuple(self.incoming.items()):
+            if copy.version.origin not in peers:
+                self._drop_incoming(request_id)
+        for copy in self.store:
+            if copy.is_origin:
+                self._follow_holders(copy, changed, view)
+            elif copy.origin in changed:
+                if copy.origin not in peers and not copy.journal.is_ended:
+                    copy.waiting = Waiting("repairing", 0.0)
+                    self.effects.append(CopyEffect("changed", copy))
+                self.seek_origin(copy)
+        if self.unconfirmed:
+            self.effects.append("unconfirmed")
+        if len(self.store):  # the lost node may have been the only one that took a copy
+            self.effects.append("refusals")
+
+    def _follow_holders(self, copy: RequestCopy, changed: Collection[NodeId], view: CopyView) -> None:
+        before = len(copy.holders)
+        affected = [node for node in copy.holders if node in changed]
+        for node in affected:
+            copy.holders[node].is_refusing = False
+            if node not in self.peers:
+                copy.go_on_without(copy.holders[node])
+        self._choose_deputy(copy, view)
+        if affected or len(copy.holders) != before:
+            self.effects.append(CopyEffect("changed", copy))
+
+    def _neighbours(self, view: CopyView) -> set[NodeId]:
+        return set(self.peers) if len(self.peers) <= WAVE else self.peers.keys() & view.connected
+
+    # --- leaving, and being removed -------------------------------------------------------------
+
+    def resign(self) -> None:
+        """Stop each running request whose deputy is up to date, so that one of its holders takes it over."""
+        deputies = self._deputies()
+        for copy in self.store.running():
+            if copy.is_origin and any(each.is_current and node in deputies for node, each in copy.holders.items()):
+                copy.has_resigned = True
+                self.effects += CopyEffect("stop", copy), SendJournal(copy)
+
+    def begin_departure(self) -> None:
+        """Have all holders confirm their copies again. One may have restarted or lost its disk since."""
+        self._handed_over.clear()
+        for copy in self.store:
+            if copy.is_origin:
+                for holder in copy.holders.values() if copy.journal.is_ended else ():
+                    holder.usable = 0
+                self.offer_again(copy)
+
+    def depart(self) -> list[RequestCopy]:
+        """Give up the copies that another laptop is known to have.
+
+        Returns the copies that another laptop may still take.
+        """
+        self.resign()
+        deputies, left = self._deputies(), list[RequestCopy]()
+        for copy in self.only_copies():
+            heirs = [each for node, each in copy.holders.items() if node in deputies and not each.is_refusing]
+            if not copy.is_origin:
+                self.seek_origin(copy)
+            elif copy.journal.is_ended and any(each.usable == copy.journal.usable for each in heirs):
+                self._give_up(copy)
+                continue
+            if heirs if copy.is_origin else deputies:
+                left.append(copy)
+        return left
+
+    def only_copies(self) -> list[RequestCopy]:
+        """While this node departs: the copies that no other laptop is known to have."""
+        return [each for each in self.store if each.is_copied and each.request_id not in self._handed_over]
+
+    def end_departure(self, view: CopyView) -> None:
+        """Resume the running requests that no other node has taken over."""
+        for copy in self.store.running():
+            if copy.is_origin and copy.has_resigned:
+                self._take_over(copy, copy.version.epoch, view)
+
+    def _give_up(self, copy: RequestCopy) -> None:
+        if copy.is_own:
+            self._handed_over.add(copy.request_id)
+        else:
+            self.drop(copy, is_evicted=True)
+
+    # --- deletions and limits -------------------------------------------------------------------
+
+    def drop(self, copy: RequestCopy, *, is_evicted: bool = False) -> None:
+        if not copy.is_dropped:
+            copy.is_evicted = is_evicted
+            self.store.remove(copy)
+            self.unconfirmed.pop(copy.request_id, None)
+            self.effects += CopyEffect("dropped", copy), "freed"
+
+    def begin_upload(self, header: RequestHeader) -> Journal:
+        self.uploads[journal := self._new_journal(header)] = header
+        return journal
+
+    def end_upload(self, journal: Journal) -> None:
+        self.uploads.pop(journal, None)
+        journal.close()
+        self.effects.append("freed")
+
+    def apply_tombstone(self, tombstone: Tombstone, sender: NodeId | None, view: CopyView) -> None:
+        """Apply a tombstone, and pass it on to this node's neighbours and the request's holders."""
+        if name_of(tombstone) in self.tombstones:
+            return
+        self.tombstones.add(tombstone, view.wall_time)
+        handle, nodes = request_of_result_file(tombstone.handle) or tombstone.handle, self._neighbours(view)
+        for arriving in [each for each, _ in self.incoming.values() if each.header.handle == handle]:
+            self._erase_results(arriving.request_id, arriving.journal)
+            if self.tombstones.covering(arriving.header):
+                self._drop_incoming(arriving.request_id)
+        if copy := self.store.with_handle(handle):
+            nodes |= self.peers.keys() & {copy.version.origin, *copy.holders}
+            self._erase_results(copy.request_id, copy.journal)
+            if self.tombstones.covering(copy.header):
+                self.drop(copy)
+        self.effects += "deletions", SendTombstones(sorted(nodes - {sender}), [name_of(tombstone)])
+
+    def follow_privacy(self, privacy: CopyPrivacy) -> None:
+        self._end_arrivals(lambda header, _: privacy.forbids(header))
+        for copy in self.store:
+            if privacy.forbids(copy.header):
+                self.drop(copy)
+
+    def lose(self, digests: set[bytes]) -> list[SessionId]:
+        """Drop everything that has one of these damaged parts. Returns the ids of the copies."""
+        self._end_arrivals(lambda _, journal: not digests.isdisjoint(journal.parts))
+        lost = [copy for copy in self.store if not digests.isdisjoint(copy.journal.parts)]
+        for copy in lost:
+            self.drop(copy, is_evicted=True)
+        return [copy.header.request_id for copy in lost]
+
+    def make_room(self, wall_time: float) -> None:
+        """Evict ended requests while the store is overfull. If that is not enough, end the largest running one."""
+        if not self.store.is_overfull:
+            return
+        for copy in self.store.evictable(wall_time):
+            self.drop(copy, is_evicted=True)
+        if self.store.is_overfull and (running := self.store.running()):
+            largest = max(running, key=lambda each: each.size_bytes)
+            if largest.is_origin:
+                largest.journal.fail(self.store.no_room(client_key_id=""))
+                self.effects += CopyEffect("stop", largest), CopyEffect("changed", largest)
+            else:
+                self.drop(largest, is_evicted=True)
+
+    def expire(self, view: CopyView) -> None:
+        for copy in self.store:
+            if view.wall_time >= copy.expires_at:
+                self.drop(copy)
+        for request_id, (copy, _) in tuple(self.incoming.items()):
+            if view.now > copy.heard_at + ARRIVAL_SECONDS:
+                self._drop_incoming(request_id)
+
+    def _new_journal(self, header: RequestHeader) -> Journal:
+        self._erase_results(header.request_id, journal := self.store.new_journal(header.client_key_id))
+        return journal
+
+    def _erase_results(self, request_id: str, journal: Journal) -> None:
+        """Free the result files of a batch that have been deleted.
+
+        Its output file and its error file share one journal, but each has its own tombstone.
+        """
+        for position, file_id in enumerate(result_file_ids(request_id)):
+            if self.tombstones.has_deleted(file_id) and position not in journal.erased:
+                journal.erase(position)
+                self.effects.append("freed")
+
+    def _end_arrivals(self, is_ended: Callable[[RequestHeader, Journal], bool]) -> None:
+        for journal, header in tuple(self.uploads.items()):
+            if is_ended(header, journal):
+                self.end_upload(journal)
+        for request_id, (copy, _) in tuple(self.incoming.items()):
+            if is_ended(copy.header, copy.journal):
+                self._drop_incoming(request_id)
+
+    def _drop_incoming(self, request_id: str) -> None:
+        if incoming := self.incoming.pop(request_id, None):
+            incoming[0].journal.close()
+            self.effects.append("freed")
+
+
+def _ack(copy: RequestCopy, usable: int) -> JournalAck:
+    journal, is_read, copy.is_read = copy.journal, copy.is_read, False
+    copy.passes_fork &= journal.fork is not None
+    passes = copy.passes_fork or (journal.fork is not None and copy.served > journal.fork.position)
+    wanted = tuple(journal.missing)[:_WANTED_PARTS]
+    copy.unlisted -= copy.holders.keys()
+    unlisted = tuple(sorted(copy.unlisted))[:MAX_HOLDERS]
+    wishes = wanted, is_read, passes, copy.is_cancelled
+    return JournalAck("held", len(journal.data), usable, *wishes, unlisted, copy.header.laptop_id)

@@ -1,0 +1,266 @@
+"""Sends an origin's journals and tombstones to the other nodes, and decides what its readers may see.
+
+Each peer has at most one call in flight, which carries the changes of all requests. So the number of calls depends
+neither on the number of requests nor on their speed, and pings never wait behind them.
+
+An event is released to readers once a current holder has it. A holder that makes no progress stops being current, and
+the response goes on without it. That holder may take over, so the journal gets a fork.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, islice
+
+import trio
+
+from meshinfer.base.change_signal import ChangeSignal
+from meshinfer.base.errors import MeshinferError, ProtocolError
+from meshinfer.base.ids import NodeId
+from meshinfer.base.polling import wait_until
+from meshinfer.jobs.journal import ValuePart
+from meshinfer.jobs.store import CopyStore, HolderState, RequestCopy
+from meshinfer.jobs.tombstones import Tombstones
+from meshinfer.node.this_node import ThisNode
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.detached import (
+    MAX_BATCH,
+    PART_BYTES,
+    CopyReply,
+    CopyRequest,
+    JournalAck,
+    JournalUpdate,
+    result_file_ids,
+)
+
+_log = logging.getLogger(__name__)
+
+_PACE_SECONDS = 0.15
+"""Minimum interval between the calls that carry only new tokens. Raising it makes a stream arrive in larger bursts."""
+_HOLD_SECONDS = 1.0
+"""How long events wait for a holder that makes no progress. Raising it lengthens the pause when a holder's lid closes."""
+_FIRST_HOLD_SECONDS = 5.0
+"""How long the first events wait for the request's inputs to arrive, which may include photos."""
+_CALL_SECONDS = 10.0
+_RETRY_SECONDS = 0.5
+_MESSAGE_BYTES = 3 * PART_BYTES
+_UPDATE_BYTES = 4096
+"""Allowance for an update without its data and parts, and for its acknowledgement."""
+
+
+_Sent = tuple[RequestCopy, HolderState, JournalUpdate, list[ValuePart]]
+
+
+@dataclass
+class _Outbox:
+    """What is still to be sent to one peer, as ordered sets of request ids and names of tombstones."""
+
+    running: dict[str, None] = field(default_factory=dict[str, None])
+    ended: dict[str, None] = field(default_factory=dict[str, None])
+    deleted: dict[str, None] = field(default_factory=dict[str, None])
+    urgent: ChangeSignal = field(default_factory=ChangeSignal)
+    done: trio.Event = field(default_factory=trio.Event)
+
+
+class Outboxes:
+    """The outgoing side of replication.
+
+    Args:
+        acknowledged: called after a holder has acknowledged an update, with that acknowledgement.
+        changed: called when readers may see more of a copy, or its journal has a new fork (a point of divergence).
+        data_of: reads parts, which may be on disk.
+    """
+
+    def __init__(
+        self,
+        this_node: ThisNode,
+        store: CopyStore,
+        tombstones: Tombstones,
+        acknowledged: Callable[[RequestCopy, JournalAck], None],
+        changed: Callable[[RequestCopy], None],
+        data_of: Callable[[Sequence[ValuePart]], Awaitable[list[bytes]]],
+        method: str,
+    ) -> None:
+        self._this_node, self._store, self._tombstones = this_node, store, tombstones
+        self._acknowledged, self._changed, self._data_of, self._method = acknowledged, changed, data_of, method
+        self._outboxes: dict[NodeId, _Outbox] = {}
+        self._held_back: dict[str, RequestCopy] = {}
+        """The copies of which a current holder lacks something."""
+        self._holds = ChangeSignal()
+        self._nursery: trio.Nursery | None = None
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            try:
+                await self._watch_holders()
+            finally:
+                self._nursery = None
+
+    async def _watch_holders(self) -> None:
+        while True:
+            if not self._held_back:
+                await self._holds.wait()
+            await trio.sleep(_HOLD_SECONDS / 4)
+            for copy in tuple(self._held_back.values()):
+                self._check_holders(copy)
+
+    def send(self, copy: RequestCopy, *, only: NodeId | None = None, is_urgent: bool = False) -> None:
+        """Have the copy's live holders brought up to date."""
+        live = self._this_node.mesh.topology().by_id
+        for node, holder in copy.holders.items():
+            if only in (None, node) and node in live and not holder.is_refusing and (outbox := self._outbox(node)):
+                (outbox.running if copy.journal.events or not copy.journal.is_ended else outbox.ended)[
+                    copy.request_id
+                ] = None
+                if is_urgent or copy.journal.is_ended or copy.journal.passed_at > holder.sent:
+                    outbox.urgent.notify()
+
+    def send_tombstones(self, nodes: Iterable[NodeId], names: Iterable[str]) -> None:
+        if deleted := dict.fromkeys(names):
+            for outbox in filter(None, map(self._outbox, nodes)):
+                outbox.deleted |= deleted
+                outbox.urgent.notify()
+
+    async def flushed(self) -> None:
+        """Wait until everything is sent."""
+        while self._outboxes:
+            await next(iter(self._outboxes.values())).done.wait()
+
+    async def tombstones_sent(self, names: frozenset[str]) -> None:
+        await wait_until(lambda: all(names.isdisjoint(outbox.deleted) for outbox in self._outboxes.values()), 0.01)
+
+    def released(self, copy: RequestCopy) -> int:
+        """The length of the journal that the origin's readers may see."""
+        current = [each for each in copy.holders.values() if each.is_current]
+        for holder in current:
+            if holder.usable < copy.journal.usable:
+                holder.behind_since = min(holder.behind_since, trio.current_time())
+                self._held_back[copy.request_id] = copy
+                self._holds.notify()
+        return max((each.usable for each in current), default=copy.journal.usable)
+
+    def go_on_without(self, copy: RequestCopy, holder: HolderState) -> None:
+        copy.go_on_without(holder)
+
+    def _check_holders(self, copy: RequestCopy) -> None:
+        del self._held_back[copy.request_id]
+        if copy.is_origin and not copy.is_dropped:
+            was_current = [each for each in copy.holders.values() if each.is_current]
+            for holder in was_current:
+                if trio.current_time() > holder.behind_since + (
+                    _HOLD_SECONDS if holder.usable else _FIRST_HOLD_SECONDS
+                ):
+                    self.go_on_without(copy, holder)
+            if all(each.is_current for each in was_current):
+                self.released(copy)
+            else:
+                self._changed(copy)
+
+    def _outbox(self, node: NodeId) -> _Outbox | None:
+        if node not in self._outboxes and self._nursery:
+            self._outboxes[node] = _Outbox()
+            self._nursery.start_soon(self._run_outbox, node, self._outboxes[node], name="copies of requests")
+        return self._outboxes.get(node)
+
+    async def _run_outbox(self, node: NodeId, outbox: _Outbox) -> None:
+        """Send until nothing is left, or the node is gone. A node that returns is offered everything again."""
+        failures = 0
+        while (outbox.running or outbox.ended or outbox.deleted) and node in self._this_node.mesh.topology().by_id:
+            urgent, begun = outbox.urgent.watch(), trio.current_time()
+            sent, deleted = self._updates(node, outbox), tuple(islice(outbox.deleted, MAX_BATCH))
+            try:
+                updates = [replace(update, parts=tuple(await self._data_of(parts))) for _, _, update, parts in sent]
+                acks = await self._call(node, CopyRequest(tuple(updates), self._tombstones.messages(deleted)))
+            except MeshinferError as error:
+                _log.debug("copies of requests did not reach %s: %s", self._this_node.called(node), error)
+                for copy, *_ in sent:
+                    self.send(copy, only=node)
+                failures += 1
+                await trio.sleep(_RETRY_SECONDS * min(failures, 20))
+                continue
+            failures = 0
+            for name in deleted:
+                del outbox.deleted[name]
+            for (copy, holder, update, _), ack in zip(sent, acks, strict=True):
+                if copy.is_origin and copy.holders.get(node) is holder and not copy.is_dropped:
+                    self._note(copy, node, update, ack)
+            if not (outbox.ended or outbox.deleted):
+                with trio.move_on_after(max(0.0, begun + _PACE_SECONDS - trio.current_time())):
+                    await urgent.changed()
+        del self._outboxes[node]
+        outbox.done.set()
+
+    async def _call(self, node: NodeId, request: CopyRequest) -> Sequence[JournalAck]:
+        reply = await self._this_node.mesh.call(node, self._method, encode(request), _CALL_SECONDS)
+        if len(acks := decode(CopyReply, reply).acks) != len(request.updates):
+            raise ProtocolError(f"{len(acks)} acknowledgements", expected=str(len(request.updates)))
+        return acks
+
+    def _updates(self, node: NodeId, outbox: _Outbox) -> list[_Sent]:
+        """Take the next message's updates from the outbox. Those for which readers wait come first."""
+        sent, room = list[_Sent](), _MESSAGE_BYTES
+        for request_id in tuple(islice(chain(outbox.running, outbox.ended), MAX_BATCH)):
+            if room < _UPDATE_BYTES:
+                break
+            outbox.running.pop(request_id, None)
+            outbox.ended.pop(request_id, None)
+            copy = self._store.get(request_id)
+            if copy and copy.is_origin and copy.is_copied and (holder := copy.holders.get(node)):
+                update, parts = _update(copy, holder, room - _UPDATE_BYTES)
+                holder.sent = max(holder.sent, update.offset + len(update.data))
+                room -= _UPDATE_BYTES + len(update.data) + sum(part.size_bytes for part in parts)
+                sent.append((copy, holder, update, parts))
+                # Send the tombstones of deleted result files too, so that the holder does not ask for their parts.
+                for position in copy.journal.erased:
+                    outbox.deleted[result_file_ids(copy.header.handle)[position]] = None
+        return sent
+
+    def _note(self, copy: RequestCopy, node: NodeId, update: JournalUpdate, ack: JournalAck) -> None:
+        holder, length = copy.holders[node], len(copy.journal.data)
+        if ack.status != "held":
+            self.go_on_without(copy, holder)
+            holder.is_refusing, holder.refusal = True, ack.status
+        else:
+            if ack.usable != holder.usable:
+                holder.behind_since = math.inf
+            holder.received, holder.usable = min(ack.received, length), min(ack.usable, length)
+            holder.wanted = ack.wanted
+            if ack.usable < update.length:
+                self.send(copy, only=node, is_urgent=True)
+            elif not self._is_on_this_machine(node):
+                holder.is_current = True
+        self._acknowledged(copy, ack)
+
+    def _is_on_this_machine(self, node: NodeId) -> bool:
+        card = self._this_node.mesh.topology().by_id.get(node)
+        return card is not None and card.machine_id == self._this_node.own_card().machine_id
+
+
+def _update(copy: RequestCopy, holder: HolderState, room: int) -> tuple[JournalUpdate, list[ValuePart]]:
+    """The next update without its parts, and those parts."""
+    journal, parts = copy.journal, list[ValuePart]()
+    for part in filter(None, map(journal.parts.get, holder.wanted)):
+        if part.size_bytes > room:
+            break
+        parts.append(part)
+        room -= part.size_bytes
+    update = JournalUpdate(
+        copy.header,
+        copy.version,
+        tuple(copy.holders),
+        age_seconds=max(0.0, time.time() - copy.touched_at),
+        length=len(journal.data),
+        offset=holder.received,
+        data=bytes(journal.data[holder.received : holder.received + room]),
+        is_ended=journal.is_ended,
+        has_resigned=copy.has_resigned,
+        waiting=copy.waiting,
+        size_bytes=copy.size_bytes,
+    )
+    return update, parts

@@ -1,0 +1,495 @@
+"""Connects a node's ledger of copies to the mesh: it sends the messages, keeps the time, and follows the members."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import get_args
+
+import trio
+
+from meshinfer.base.backoff import Backoff
+from meshinfer.base.change_signal import ChangeSignal
+from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
+from meshinfer.base.ids import NodeId, SessionId
+from meshinfer.base.polling import wait_until
+from meshinfer.jobs.effects import (
+    CopyEffect,
+    CopyPeer,
+    CopySignal,
+    CopyView,
+    LedgerEffect,
+    SendJournal,
+    SendTombstones,
+)
+from meshinfer.jobs.ledger import ARRIVAL_SECONDS, WAVE
+from meshinfer.jobs.outboxes import Outboxes
+from meshinfer.jobs.privacy import CopyPrivacy
+from meshinfer.jobs.requests import ASK_SECONDS, REACH_SECONDS, DetachedRequests
+from meshinfer.jobs.storage import CopyStorage
+from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.summaries import ask_for_summaries, first_page
+from meshinfer.jobs.tombstones import Tombstones, name_of
+from meshinfer.node.election import elect
+from meshinfer.node.this_node import ThisNode
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.detached import (
+    COPY,
+    FIND,
+    MAX_BATCH,
+    SUMMARIES,
+    CopyReply,
+    CopyRequest,
+    FindReply,
+    FindRequest,
+    HeldCopy,
+    JournalAck,
+    RequestHeader,
+    RequestSummary,
+    SummariesRequest,
+    Tombstone,
+    method_for,
+)
+from meshinfer.wire.warning_topics import WarningTopic
+
+_log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 0.2, 5.0
+"""The shortest and the longest pause between two searches for an origin."""
+_FETCH_SECONDS = 120.0
+"""Time limit for fetching a response's copy from another node. The copy may include 100 MB of photos."""
+_MEET_SECONDS = 3.0
+"""A node that has just started waits this long for its peers, before it calls an id unknown."""
+_DELETE_SECONDS = 2.0
+"""How long a deletion waits for the other nodes. A silent one learns of it later."""
+_HAND_OVER_SECONDS = 5.0
+_OFFERS = Backoff(30.0, 3600.0)
+"""The pauses before a refused copy is offered again. They are long, because each offer may send much of a file."""
+_RECHECK_SECONDS = 10.0
+"""Interval for writing tombstones again on a full disk, and for updating the warning of missing copies."""
+
+
+class ReplicatedRequests(DetachedRequests):
+    """The detached requests of a node in a mesh. `removed_keys` returns the ids of the clients' keys that were removed."""
+
+    def __init__(
+        self,
+        this_node: ThisNode,
+        removed_keys: Callable[[], frozenset[str]] = frozenset,
+        store: CopyStore | None = None,
+        topic: str = "",
+        storage: CopyStorage | None = None,
+    ) -> None:
+        self._tombstones_name = f"deleted-{topic or 'responses'}.json"
+        self._tombstones = Tombstones(this_node.settings.home / self._tombstones_name)
+        super().__init__(store, storage, self._tombstones)
+        self._this_node, self._removed_keys, self._find_method = this_node, removed_keys, method_for(FIND, topic)
+        self._laptop_id, self._summaries_method = this_node.node_id, method_for(SUMMARIES, topic)
+        self._outboxes = Outboxes(
+            this_node,
+            self.store,
+            self._tombstones,
+            self._acknowledged,
+            self.changed,
+            self.data_of,
+            method_for(COPY, topic),
+        )
+        self._started_at, self._departs_until = math.inf, -math.inf
+        self._fetching = Counter[str]()
+        """The requests for whose copies a client of this node waits."""
+        self._signals = {each: ChangeSignal() for each in get_args(CopySignal)}
+        self._watches = {each: signal.watch() for each, signal in self._signals.items()}
+        self._saving_tombstones = trio.Lock()
+        self._storage.on_loss = self._lose
+        for copy in self.store:
+            self._ledger.restored(copy)
+        self._act()
+        this_node.transport.serve(method_for(COPY, topic), self._on_copy)
+        this_node.transport.serve(self._find_method, self._on_find)
+        this_node.transport.serve(self._summaries_method, self._on_summaries)
+
+    async def run(self) -> None:
+        self._started_at = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            await nursery.start(self._outboxes.run)
+            nursery.start_soon(self._storage.run, self.is_deleted)
+            for task in (self._find_origins, self._expire, self._keep_tombstones_saved):
+                nursery.start_soon(task)
+            if self._storage.is_on_disk:
+                nursery.start_soon(self._seek_second_copies)
+            try:
+                await self._follow_mesh()
+            finally:
+                self._nursery = None
+
+    # --- the ledger's view and effects ----------------------------------------------------------
+
+    def _view(self) -> CopyView:
+        node, mesh, now = self._this_node, self._this_node.mesh, trio.current_time()
+        return CopyView(
+            now,
+            time.time(),
+            node.node_id,
+            node.own_card().incarnation,
+            connected=frozenset(node.transport.peers()),
+            unresponsive=mesh.doubtful() | mesh.out_of_reach(),
+            hung_up=mesh.hung_up(),
+            is_leaving=node.is_leaving,
+            is_departing=now < self._departs_until,
+            is_resuming=mesh.is_resuming(),
+            has_met_peers=self._has_met_peers(),
+        )
+
+    def _has_met_peers(self) -> bool:
+        return trio.current_time() > self._started_at + _MEET_SECONDS and not self._this_node.mesh.is_resuming()
+
+    def _privacy(self) -> CopyPrivacy:
+        own = self._this_node.own_card()
+        return CopyPrivacy(own.stores_cache, self._removed_keys(), own.cache_rules.erased_at)
+
+    def _carry_out(self, effect: LedgerEffect) -> None:
+        match effect:
+            case SendJournal(copy, only, is_urgent):
+                self._outboxes.send(copy, only=only, is_urgent=is_urgent)
+            case SendTombstones(nodes, names):
+                self._outboxes.send_tombstones(nodes, names)
+            case CopyEffect("acknowledged", copy):
+                copy.released = max(copy.released, self._outboxes.released(copy))
+                self._wake(copy)
+            case str() if effect != "freed":
+                self._signals[effect].notify()
+            case _:
+                super()._carry_out(effect)
+
+    def _replicate(self, copy: RequestCopy) -> int:
+        if not (copy.is_origin and copy.holders):
+            return copy.journal.usable
+        self._outboxes.send(copy)
+        return self._outboxes.released(copy)
+
+    # --- the mesh -------------------------------------------------------------------------------
+
+    async def _follow_mesh(self) -> None:
+        watch, privacy, mesh_ids = self._this_node.mesh.changes(), None, None
+        while True:
+            if mesh_ids != (mesh_ids := self._this_node.mesh_ids()):
+                for copy in self._storage.follow_mesh(mesh_ids):
+                    self._ledger.restored(copy)
+                privacy = None
+            if privacy != (privacy := self._privacy()):
+                self._ledger.follow_privacy(privacy)
+            if (peers := self._peers()) != self._ledger.peers:
+                self._ledger.follow_peers(peers, self._view())
+            self._act()
+            await watch.changed()
+
+    def _peers(self) -> dict[NodeId, CopyPeer]:
+        own = self._this_node.own_card()
+        return {
+            card.node_id: CopyPeer(
+                card.incarnation,
+                card.stores_cache
+                and not card.main_node_id
+                and card.machine_id != own.machine_id
+                and (card.paused or not card.takes_nothing),
+            )
+            for card in self._this_node.mesh.topology().nodes
+            if card.node_id != own.node_id
+        }
+
+    async def hand_over(self) -> None:
+        """Pass the running requests of this leaving node to their holders, and finish sending the others."""
+        self._ledger.resign()
+        self._act()
+        with trio.move_on_after(_HAND_OVER_SECONDS):
+            await self._outboxes.flushed()
+
+    async def leave(self) -> None:
+        """Send what has ended since `hand_over`, and tell this node's remaining readers to go elsewhere."""
+        await self.hand_over()
+        self._has_left = True
+        for copy in self.store.running():
+            self._wake(copy)
+        with suppress(NoRoom):
+            await self.save()
+        if self._watches["deletions"].has_changed:
+            await self._save_tombstones()
+
+    async def depart(self, seconds: float, removal_seconds: float) -> int:
+        """Hand all copies over to other nodes, for at most `seconds`, because this node is being removed.
+
+        Copies that were handed over are deleted, unless they are the owner's. The node accepts no new ones for
+        `removal_seconds`. Returns the number of copies that no other laptop has taken, which stay here.
+        """
+        self._departs_until = trio.current_time() + seconds + removal_seconds
+        self._ledger.begin_departure()
+        with trio.move_on_after(seconds):
+            while True:
+                left = self._ledger.depart()
+                self._act()
+                if not left:
+                    break
+                await trio.sleep(RETRY_SECONDS[0])
+        count = len(self._ledger.only_copies())
+        self._ledger.end_departure(self._view())
+        self._act()
+        self._departs_until = trio.current_time() + removal_seconds
+        with suppress(NoRoom):  # the storage tries again
+            await self._storage.save_deletions()
+        return count
+
+    # --- sending and receiving copies -----------------------------------------------------------
+
+    async def until_copied(self, copy: RequestCopy, seconds: float) -> None:
+        await self.until(copy, partial(self._ledger.is_copied, copy, copy.journal.usable), seconds)
+
+    def _acknowledged(self, copy: RequestCopy, ack: JournalAck) -> None:
+        self._ledger.acknowledged(copy, ack, self._view())
+        self._act()
+
+    async def _on_copy(self, peer: NodeId, payload: bytes) -> bytes:
+        if self._nursery is None:  # an update may start a worker
+            raise PeerLost("this node is starting or exiting")
+        request = decode(CopyRequest, payload)
+        if request.updates and self._storage.failure:  # the disk may have room again, and a reader may be waiting
+            with suppress(NoRoom):
+                await self.save()
+        view, privacy = self._view(), self._privacy()
+        for tombstone in request.deleted:
+            self._ledger.apply_tombstone(tombstone, peer, view)
+        self._act()
+        acks, is_writable = list[JournalAck](), self._storage.failure is None
+        for update in request.updates:
+            is_awaited = self._fetching[update.header.request_id] > 0
+            acks.append(
+                self._ledger.receive(peer, update, view, privacy, is_awaited=is_awaited, is_writable=is_writable)
+            )
+            self._act()
+        try:
+            await self.save()  # which also keeps the sender from outrunning the disk
+        except NoRoom:
+            acks = [
+                self._ledger.not_saved(
+                    peer, update, ack, view, has_older=self._storage.is_saved(update.header.request_id)
+                )
+                for update, ack in zip(request.updates, acks, strict=True)
+            ]
+            self._act()
+        return encode(CopyReply(tuple(acks)))
+
+    async def _seek_second_copies(self) -> None:
+        """While all other laptops refuse to replicate a copy, show a warning, and periodically offer the copy again."""
+        while True:
+            await self._watches["refusals"].changed()
+            await trio.sleep(1.0)  # give the next deputy time to accept the copy before warning
+            pauses, warned = _OFFERS.delays(), ""
+            offer_at = trio.current_time() + next(pauses)
+            while refused := self._ledger.refused_copies():
+                text = _one_copy_warning(refused)
+                if text and not warned:
+                    _log.warning("%s", text, extra={"topic": WarningTopic.ONE_COPY})
+                if warned != text:
+                    self._this_node.mesh.warn(WarningTopic.ONE_COPY, warned := text)
+                if trio.current_time() >= offer_at:
+                    for copy in refused:
+                        self._ledger.offer_again(copy)
+                    self._act()
+                    offer_at = trio.current_time() + (pause := next(pauses))
+                    for copy in refused:
+                        await self.until_copied(copy, pause)
+                await trio.sleep(_RECHECK_SECONDS)
+            if warned:
+                self._this_node.mesh.warn(WarningTopic.ONE_COPY, "")
+
+    def _lose(self, digests: set[bytes]) -> Sequence[str]:
+        async def fetch_again() -> None:
+            with suppress(MeshinferError):
+                await self.fetch(lost, None)
+
+        lost = self._ledger.lose(digests)
+        self._act()
+        if self._nursery:
+            self._nursery.start_soon(fetch_again)
+        return lost
+
+    # --- finding copies and origins -------------------------------------------------------------
+
+    async def _on_find(self, peer: NodeId, payload: bytes) -> bytes:
+        request, view, found = decode(FindRequest, payload), self._view(), list[HeldCopy]()
+        for request_id in request.request_ids:
+            if (copy := self.held(request_id, request.client_key_id)) and copy.is_copied:
+                is_saved = self._storage.is_saved(request_id) and not self._storage.failure
+                found.append(self._ledger.asked_for(peer, copy, view, is_saved=is_saved))
+        self._act()
+        return encode(FindReply(tuple(found)))
+
+    async def _ask(
+        self, questions: Mapping[NodeId, Collection[str]], client_key_id: str | None = None
+    ) -> tuple[dict[str, dict[NodeId, HeldCopy]], set[NodeId]]:
+        """Ask each node for its copies of some requests. Returns them by request and node, and the silent nodes."""
+        found, silent = defaultdict[str, dict[NodeId, HeldCopy]](dict), set[NodeId]()
+
+        async def ask(node: NodeId, request_ids: list[SessionId]) -> None:
+            try:
+                for at in range(0, len(request_ids), MAX_BATCH):
+                    request = encode(FindRequest(tuple(request_ids[at : at + MAX_BATCH]), client_key_id))
+                    reply = await self._this_node.mesh.call(node, self._find_method, request, ASK_SECONDS)
+                    for each in decode(FindReply, reply).copies:
+                        found[each.request_id][node] = each
+            except MeshinferError:
+                silent.add(node)
+
+        async with trio.open_nursery() as nursery:
+            for node, request_ids in questions.items():
+                nursery.start_soon(ask, node, list(map(SessionId, request_ids)))
+        return found, silent
+
+    async def fetch(self, request_ids: Collection[str], client_key_id: str | None) -> None:
+        """Raises PeerLost if a request exists, but its copy does not arrive."""
+        wanted = [each for each in request_ids if self.store.get(each) is None and not self.is_deleted(each)]
+        self._fetching.update(wanted)
+        try:
+            await self._await_copies(wanted, client_key_id)
+        finally:
+            self._fetching -= Counter(wanted)
+
+    async def _await_copies(self, wanted: list[str], client_key_id: str | None) -> None:
+        # Files and batches have no time limit while they arrive, because they can be large. The ledger drops a transfer
+        # that has stalled.
+        begun, fetch_seconds = trio.current_time(), math.inf if self._storage.is_on_disk else _FETCH_SECONDS
+        while wanted:
+            found, is_complete = await self._search(wanted, client_key_id)
+            wanted = found if is_complete else wanted
+            with trio.move_on_after(ASK_SECONDS if found else RETRY_SECONDS[0]):
+                await wait_until(partial(self._holds_all, wanted), 0.01)
+            wanted = [each for each in wanted if self.store.get(each) is None]
+            is_arriving = any(each in self._ledger.incoming for each in wanted)
+            if wanted and trio.current_time() > begun + (fetch_seconds if is_arriving else REACH_SECONDS):
+                raise PeerLost("a node that may have the response does not answer", do="try again, or ask another node")
+
+    def _holds_all(self, request_ids: Iterable[str]) -> bool:
+        return all(map(self.store.get, request_ids))
+
+    async def _search(self, request_ids: list[str], client_key_id: str | None) -> tuple[list[str], bool]:
+        """Have the origins of these requests send them.
+
+        Returns the ids that some node holds, and whether the others are certain not to exist.
+        """
+        mesh, left, nodes = self._this_node.mesh, request_ids, elect(request_ids[0], self._ledger.peers)
+        is_complete = self._has_met_peers()
+        for at in range(0, len(nodes), WAVE):
+            found, silent = await self._ask(dict.fromkeys(nodes[at : at + WAVE], left), client_key_id)
+            is_complete &= silent <= mesh.out_of_reach()
+            unasked = defaultdict[NodeId, list[str]](list)
+            for request_id, copies in found.items():
+                origin = max(each.version for each in copies.values()).origin
+                if origin in nodes[at + WAVE :]:
+                    unasked[origin].append(request_id)
+            await self._ask(unasked, client_key_id)
+            if not (left := [each for each in left if each not in found]):
+                break
+        return [each for each in request_ids if each not in left], is_complete
+
+    async def _find_origins(self) -> None:
+        """Query the holders of each copy whose origin is in doubt, and let the ledger decide on a takeover."""
+        backoff, retries, ledger = Backoff(*RETRY_SECONDS), 0, self._ledger
+        while True:
+            with trio.move_on_after(backoff.seconds(retries) if ledger.unconfirmed else math.inf) as waiting:
+                await self._watches["unconfirmed"].changed()
+            retries = retries + 1 if waiting.cancelled_caught else 0
+            asked, questions = [(each, each.version) for each in ledger.unconfirmed.values()], defaultdict(list)
+            for copy, _ in asked:
+                for node in ledger.nodes_to_ask(copy):
+                    questions[node].append(copy.request_id)
+            found, silent = await self._ask(dict(sorted(questions.items())))
+            for at in range(0, len(asked), MAX_BATCH):
+                view = self._view()
+                for copy, version in asked[at : at + MAX_BATCH]:
+                    if copy.version == version and not copy.is_dropped:
+                        others = found.get(copy.request_id, {})
+                        ledger.settle(copy, others, view, is_origin_silent=copy.origin in silent)
+                        self._act()
+                await trio.lowlevel.checkpoint()
+
+    # --- lists ----------------------------------------------------------------------------------
+
+    async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+        own, mesh = self.held(request.request_id, request.client_key_id), self._this_node.mesh
+        if own and self._ledger.is_undisputed(own):
+            return self._own_summaries(request)
+        with trio.move_on_after(REACH_SECONDS):
+            while True:
+                here = self._own_summaries(request)
+                others, silent = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
+                found = self._ledger.latest([*here, *others], self._privacy())
+                if found or (self._has_met_peers() and (not request.request_id or silent <= mesh.out_of_reach())):
+                    return found
+                await trio.sleep(RETRY_SECONDS[0])
+        raise PeerLost("a node that may have it does not answer", do="try again, or ask another node")
+
+    async def only_here(self) -> list[RequestHeader]:
+        mesh, request = self._this_node.mesh, SummariesRequest(None, is_brief=True)
+        others, _ = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
+        held = {each.header.request_id for each in others}
+        results = {each.header.request_id for each in others if each.has_result}
+        return [
+            each.header for each in self.store if each.request_id not in (results if each.journal.has_result else held)
+        ]
+
+    async def _on_summaries(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(first_page(self._own_summaries(decode(SummariesRequest, payload))))
+
+    # --- deletions and expiry -------------------------------------------------------------------
+
+    async def restore_from(self, directory: Path) -> None:
+        """Apply the tombstones that were set aside in `directory`."""
+        earlier = await self._this_node.in_thread(partial(Tombstones, directory / self._tombstones_name))
+        await super()._announce(earlier.messages(earlier.names()))
+        await self._save_tombstones()
+
+    async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
+        await super()._announce(tombstones)
+        if self._storage.is_on_disk:  # without the tombstone, another laptop's copy would return after a crash
+            await self._save_tombstones()
+        with trio.move_on_after(_DELETE_SECONDS):
+            await self._outboxes.tombstones_sent(frozenset(map(name_of, tombstones)))
+        await self._storage.save_deletions()
+
+    async def _save_tombstones(self) -> bool:
+        async with self._saving_tombstones:
+            return await self._this_node.in_thread(partial(self._tombstones.save, self._tombstones.pruned()))
+
+    async def _keep_tombstones_saved(self) -> None:
+        while True:
+            await self._watches["deletions"].changed()
+            while not await self._save_tombstones():  # noqa: ASYNC110 - no event says that a disk has room again
+                await trio.sleep(_RECHECK_SECONDS)
+            await trio.sleep(0.2)  # a script that deletes thousands of responses causes few writes
+
+    async def _expire(self) -> None:
+        """Free expired copies. They are unreadable from the moment of their expiry."""
+        while True:
+            if not (self._storage.expire(time.time()) or len(self.store) or self._ledger.incoming):
+                await self._watches["copies"].changed()
+            await trio.sleep(ARRIVAL_SECONDS)
+            self._ledger.expire(self._view())
+            self._act()
+
+
+def _one_copy_warning(refused: Sequence[RequestCopy]) -> str:
+    """Say why these requests have no second copy. Empty if the reasons pass by themselves."""
+    reasons = {holder.refusal for copy in refused for holder in copy.holders.values() if holder.is_refusing}
+    what = f"{len(refused)} of this laptop's files and batches, so they exist only here"
+    if "full" in reasons:
+        return f"no other laptop has room for {what}. Delete some with `meshinfer batch rm`, or check the others' disks"
+    if "off" in reasons:
+        return f"no other laptop stores {what}. Run `meshinfer cache on` on another laptop"
+    return ""

@@ -1,0 +1,250 @@
+"""The copies of detached requests and files that one node holds, within limits for memory and age. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+
+from meshinfer.base.errors import NoRoom
+from meshinfer.base.ids import NodeId
+from meshinfer.base.units import MIB, format_bytes
+from meshinfer.jobs.journal import Fork, Journal, PartPool, ValuePart
+from meshinfer.jobs.shares import RUNNING_SHARE, StoreUsage
+from meshinfer.wire.detached import JournalUpdate, JournalVersion, RequestHeader
+from meshinfer.wire.requests import Waiting
+
+MEMORY_BYTES = 192 * MIB
+"""Size limit for all copies on a node.
+
+A coding agent's conversation takes 0.1 to 1 MB, a photo about 4 MB, and a streamed token about 250 bytes.
+"""
+_KEY_SHARE = 1 / 8
+"""When the store is full, a client's key that holds more than this fraction has its own requests evicted first.
+
+Raising it lets a key evict more of the owner's requests.
+"""
+MAX_COPIES = 10_000
+"""Maximum number of copies on a node. Each takes about 2 KB beyond its content, and 2 µs at each change of members."""
+
+
+@dataclass(eq=False, slots=True)
+class HolderState:
+    """What an origin knows of another node's copy."""
+
+    received: int = 0
+    usable: int = 0
+    sent: int = 0
+    wanted: tuple[bytes, ...] = ()
+    is_current: bool = False
+    """Whether the holder keeps up. Readers get an event only once a current holder has it."""
+    behind_since: float = math.inf
+    """When the holder began to lack something, or last made progress."""
+    is_refusing: bool = False
+    refusal: str = ""
+    """The `JournalAck.status` of its last refusal."""
+
+
+@dataclass(eq=False, slots=True)
+class RequestCopy:
+    """One node's copy of a detached request, or of an uploaded file."""
+
+    header: RequestHeader
+    version: JournalVersion
+    journal: Journal
+    touched_at: float
+    """When the request last made progress. It is wall-clock time, because that also passes while a laptop sleeps."""
+    is_origin: bool
+    is_copied: bool = True
+    """Whether other nodes may hold the request."""
+    holders: dict[NodeId, HolderState] = field(default_factory=dict[NodeId, HolderState])
+    """The other nodes that may have a copy. Only the origin knows how much they have."""
+    unlisted: set[NodeId] = field(default_factory=set[NodeId])
+    """Holders of an earlier version that the present origin does not know of yet."""
+    released: int = 0
+    """The length of the journal that readers may see."""
+    served: int = 0
+    """The number of events that this node's readers have received."""
+    waiting: Waiting | None = None
+    heard_at: float = -math.inf
+    """When the origin last sent an update."""
+    read_at: float = -math.inf
+    is_read: bool = False
+    """Whether there was a reader since the origin last heard of one."""
+    passes_fork: bool = False
+    """Whether a reader is waiting for the origin to close the journal's fork, so that it can read on."""
+    is_cancelled: bool = False
+    has_resigned: bool = False
+    is_dropped: bool = False
+    is_evicted: bool = False
+    """Whether the copy was dropped without a deletion, so that other nodes may still have the request."""
+    is_own: bool = False
+    """Whether this laptop's owner made the request here. Unlike the header's id, this outlasts a new identity."""
+    successor: NodeId | None = None
+    """The origin of a later version, if this node has stopped its own version but has no room for the later one."""
+
+    @property
+    def origin(self) -> NodeId:
+        """The node that runs the request, as far as this one knows."""
+        return self.successor or self.version.origin
+
+    @property
+    def request_id(self) -> str:
+        return self.header.request_id
+
+    @property
+    def events(self) -> int:
+        """The number of events that readers may see."""
+        return self.journal.events_within(self.released)
+
+    @property
+    def is_ended(self) -> bool:
+        """Whether readers may see the request's end."""
+        return self.journal.is_ended and self.events == self.journal.events
+
+    @property
+    def expires_at(self) -> float:
+        return self.touched_at + self.header.life_seconds + (0 if self.journal.is_ended else self.header.unread_seconds)
+
+    @property
+    def size_bytes(self) -> int:
+        """The copy's size, including the parts that it shares with others."""
+        return len(self.journal.data) + self.journal.part_bytes
+
+    def learn_laptop(self, laptop_id: str) -> None:
+        """Take the sender from another node's copy, if that has missed a takeover under an earlier release."""
+        if laptop_id and not self.header.laptop_id:
+            self.header = replace(self.header, laptop_id=laptop_id)
+
+    def go_on_without(self, holder: HolderState) -> None:
+        """Stop waiting for this holder's acknowledgements before events are released to readers.
+
+        The holder could later take over without those events and generate different ones. So the journal records a
+        fork, the position from which the two versions may differ.
+        """
+        if holder.is_current and (holder.usable < self.journal.usable or not self.journal.is_ended):
+            sent = self.journal.events_within(max(each.sent for each in self.holders.values()))
+            self.journal.add_fork(Fork(max(sent, self.served), is_takeover=False))
+        holder.is_current, holder.behind_since = False, math.inf
+
+
+class CopyStore:
+    """Copies by request id, in the order of their arrival. Threads may call `get`."""
+
+    def __init__(self, limit_bytes: int = MEMORY_BYTES) -> None:
+        self.limit_bytes = limit_bytes
+        self.pool = PartPool()
+        self._by_id: dict[str, RequestCopy] = {}
+        self._by_handle: dict[str, RequestCopy] = {}
+        self._by_key = defaultdict[str, dict[str, RequestCopy]](dict)
+        self._accounts = defaultdict[str, PartPool](PartPool)
+        """What each client's key holds, including uploads and copies that are still arriving."""
+
+    def __iter__(self) -> Iterator[RequestCopy]:
+        return iter(tuple(self._by_id.values()))
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    def get(self, request_id: str) -> RequestCopy | None:
+        return self._by_id.get(request_id)
+
+    def with_handle(self, handle: str) -> RequestCopy | None:
+        return self._by_handle.get(handle)
+
+    def new_journal(self, client_key_id: str) -> Journal:
+        """A journal that counts towards this key's share until it is closed."""
+        return Journal(self.pool, self._accounts[client_key_id])
+
+    def add(self, copy: RequestCopy) -> None:
+        self._by_id[copy.request_id] = self._by_key[copy.header.client_key_id][copy.request_id] = copy
+        self._by_handle[copy.header.handle] = copy
+
+    def remove(self, copy: RequestCopy) -> None:
+        del self._by_id[copy.request_id], self._by_key[copy.header.client_key_id][copy.request_id]
+        del self._by_handle[copy.header.handle]
+        copy.journal.close()
+        copy.is_dropped = True
+
+    @property
+    def used_bytes(self) -> int:
+        return self.pool.size_bytes
+
+    @property
+    def is_overfull(self) -> bool:
+        """Whether copies must be evicted."""
+        return self.pool.size_bytes > self.limit_bytes or len(self._by_id) > MAX_COPIES
+
+    def usage(self, size_bytes: int, client_key_id: str) -> StoreUsage:
+        """The store's usage if this key added `size_bytes`."""
+        total, own = self.used_bytes + size_bytes, self._accounts[client_key_id].size_bytes + size_bytes
+        of_keys = total - (self._accounts[""].size_bytes if client_key_id else own)
+        return StoreUsage(self.limit_bytes, total, own, of_keys, is_owner=not client_key_id)
+
+    def size_of(self, parts: Iterable[ValuePart]) -> int:
+        """The bytes that a new request with these parts counts for at admission. Identical parts count once."""
+        return sum({part.digest: part.size_bytes for part in parts}.values())
+
+    def no_room(self, client_key_id: str = "") -> NoRoom:
+        del client_key_id
+        return NoRoom(
+            f"the stored and running requests would exceed their {format_bytes(self.limit_bytes)} on this node",
+            do="wait for some to end, delete some, or send a smaller one",
+            reason="busy",
+        )
+
+    def running(self) -> list[RequestCopy]:
+        return [each for each in self._by_id.values() if not each.journal.is_ended]
+
+    def admits(self, size_bytes: int, client_key_id: str) -> bool:
+        """Whether another running request fits.
+
+        A client key that already has a running request may use half of the room that others leave. Its first request
+        may take all the room, so the owner is allowed half of the limit regardless of what the keys use.
+        """
+        running, limit = self.running(), RUNNING_SHARE * self.limit_bytes
+        total = sum(each.size_bytes for each in running)
+        if not client_key_id:
+            total = min(total, limit / 2 + sum(each.size_bytes for each in running if not each.header.client_key_id))
+        own = sum(each.size_bytes for each in running if client_key_id and each.header.client_key_id == client_key_id)
+        return total + size_bytes <= limit and (not own or 2 * (own + size_bytes) <= limit - (total - own))
+
+    def takes(self, update: JournalUpdate, *, is_new: bool) -> bool:
+        """Whether there is room for another node's update.
+
+        An ended request always fits, because older ones are evicted.
+        """
+        return not is_new or update.is_ended or self.admits(update.size_bytes, update.header.client_key_id)
+
+    def takes_more(self, size_bytes: int, client_key_id: str) -> bool:
+        """Whether a copy that this node holds may grow by `size_bytes`."""
+        del size_bytes, client_key_id
+        return True
+
+    def evictable(self, now: float) -> Iterator[RequestCopy]:
+        """Yield the ended requests to remove, for as long as the store is overfull.
+
+        They are taken from the client's key that holds most, if that exceeds its share, and otherwise from whoever holds
+        most. Old and large ones go first, so that a few photos do not evict all conversations of text.
+        """
+        queues: dict[str, Iterator[RequestCopy]] = {}
+        keys = [key for key, copies in self._by_key.items() if copies]
+        while keys and self.is_overfull:
+            key = max(keys, key=self._eviction_rank)
+            if key not in queues:
+                ended = [each for each in self._by_key[key].values() if each.journal.is_ended]
+                if self.pool.size_bytes > self.limit_bytes:
+                    ended.sort(key=lambda each: (each.touched_at - now) * each.size_bytes)
+                queues[key] = iter(ended)
+            if copy := next(queues[key], None):
+                yield copy
+            else:
+                keys.remove(key)
+
+    def _eviction_rank(self, key: str) -> tuple[bool, float]:
+        if self.pool.size_bytes > self.limit_bytes:
+            share = self._accounts[key].size_bytes / max(1, self.limit_bytes)
+        else:
+            share = len(self._by_key[key]) / MAX_COPIES
+        return bool(key) and share > _KEY_SHARE, share

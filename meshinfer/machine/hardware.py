@@ -1,0 +1,255 @@
+"""Runs the tasks that publish this machine's devices on the node's card, and replaces devices that fail.
+
+A failed device is removed from the card before its seat's failure is announced, so the normal repair chooses another
+device. If MLX's GPU fails, the node becomes a CPU node with the RAM as its main memory pool. An additional GPU's node
+leaves the mesh instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib import metadata
+
+import trio
+
+from meshinfer.base.errors import MeshinferError
+from meshinfer.base.ids import ModelId
+from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.config import Settings
+from meshinfer.machine.device_choice import DeviceRules
+from meshinfer.machine.device_faults import MLX_GPU, DeviceBlame, RunnerFault, uses_device
+from meshinfer.machine.device_trials import DeviceTrials, TriedDevice
+from meshinfer.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
+from meshinfer.machine.disk_probe import DiskProbe
+from meshinfer.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
+from meshinfer.machine.gpu_nodes import FurtherNode, mlx_device
+from meshinfer.machine.layer_checks import CheckPorts, LayerChecks
+from meshinfer.machine.model_verdicts import ModelVerdicts
+from meshinfer.machine.node_probes import device_probe, node_probe
+from meshinfer.machine.usable_memory import UsableMemory
+from meshinfer.models.engine_crashes import is_interruption
+from meshinfer.models.formats.extras import LLAMA_VERSION
+from meshinfer.models.parts import PartStore
+from meshinfer.models.store import ModelStore
+from meshinfer.node.this_node import ThisNode
+from meshinfer.seats.service import SeatService
+from meshinfer.system.async_processes import run_job
+from meshinfer.system.hardware import nvidia
+from meshinfer.system.hardware.gpu_drivers import driver_versions
+from meshinfer.system.native import llama_kernels
+from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.wire.runner_control import NAN_REASON
+
+log = logging.getLogger(__name__)
+
+INTERRUPTION_SECONDS = 6 * 3600.0
+"""How long new epochs use smaller prefill chunks after macOS interrupted the GPU.
+
+The period is long because every interruption forces the runner to reload its weights.
+"""
+_KERNEL_BUILD_SECONDS = 900.0
+"""Time limit for building llama.cpp's CPU kernels. The CPU's speed probe waits for the build."""
+
+
+@dataclass(frozen=True, slots=True)
+class HardwarePorts:
+    """What `NodeHardware` needs from the agent."""
+
+    this_node: ThisNode
+    seats: SeatService
+    store: ModelStore
+    parts: PartStore
+    clear_cache: Callable[[ModelId], Awaitable[object]]
+    """Deletes a model's prefix cache on all nodes."""
+    leave: Callable[[], None]
+    layer_checks: LayerChecks | None = None
+
+
+class NodeHardware:
+    """Manages both engines' devices, memory and speed probes.
+
+    `settings` must be the unadjusted settings, because this class applies `settings_on` whenever the device changes.
+    """
+
+    def __init__(
+        self, settings: Settings, machine: MachineFacts, ports: HardwarePorts, further: FurtherNode | None = None
+    ) -> None:
+        self._settings, self._ports, self._further = settings, ports, further
+        self._machine = self._first_machine = machine
+        self._first_device = os.environ.get(nvidia.DEVICE_VARIABLE, "")
+        self._trials, self._blame = DeviceTrials(further.main_home if further else settings.home), DeviceBlame()
+        self._failed_gpu: TriedDevice | None = None
+        """MLX's banned GPU, while MLX computes on the CPU instead. Otherwise None."""
+        self._gpu: nvidia.Gpu | None = None
+        self._on_this_device = trio.CancelScope()
+        node, self._runners = ports.this_node, ports.seats.runners
+        self.devices = NodeDevices(
+            node.settings, DevicePorts(node.own_card, node.announce, self._rules, self._measure, trials=self._trials)
+        )
+        self._runners.pool_ran_out = self.devices.ran_out
+        if ports.layer_checks:
+            verdicts = ModelVerdicts(further.main_home if further else settings.home)
+            ports.layer_checks.ports = CheckPorts(verdicts, self._identify, versions=_versions)
+
+    async def run(self) -> None:
+        """Probe the disk and the devices, and handle runner faults, until cancelled."""
+        self._gpu = await trio.to_thread.run_sync(nvidia.own_gpu)
+        if self._first_device.startswith("MIG-"):
+            self._gpu = nvidia.Gpu(0, self._first_device, nvidia.MIG_NAME)
+        node = self._ports.this_node
+        disk = DiskProbe(node.settings.home, self._ports.store.root, node.announce, self._runners.probe_gate)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(disk.run, name="disk probe")
+            self._runners.on_fault = partial(self._on_fault, nursery)
+            while True:
+                with trio.CancelScope() as self._on_this_device:
+                    await self._serve()
+
+    async def _serve(self) -> None:
+        """Run the tasks that depend on MLX's device. They are restarted when that device changes."""
+        ports, node, runners = self._ports, self._ports.this_node, self._runners
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.devices.run, name="devices")
+            if self._failed_gpu:
+                await self._prepare_cpu()
+                nursery.start_soon(self._return_to, self._failed_gpu)
+            runners.may_start.set()
+            machine = self._machine
+            memory = UsableMemory(
+                settings_on(machine, self._settings),
+                node.own_card,
+                node.announce,
+                lambda: runners.heartbeats().values(),
+                machine.device_memory_bytes,
+                gpu_free=gpu_free_bytes if machine.is_discrete else None,
+            )
+            runners.ran_out_of_memory = memory.ran_out
+            probe = node_probe(
+                node, ports.seats, ports.store, ports.parts, kernels=machine.kernels, limit_memory=memory.limit
+            )
+            nursery.start_soon(memory.run, name="usable memory")
+            nursery.start_soon(probe.run, name="speed probe")
+
+    def _identify(self, engine: str, device_id: str) -> TriedDevice | None:
+        if engine == LLAMA_ENGINE:
+            return self.devices.tried(device_id)
+        card = self._ports.this_node.own_card()
+        if card.is_cpu != (device_id == CPU_DEVICE):
+            return None
+        return TriedDevice(engine, CPU_DEVICE, card.accelerator, CPU_DEVICE) if card.is_cpu else mlx_device(self._gpu)
+
+    def _rules(self) -> DeviceRules:
+        # Claim only this node's GPU: the machine's other GPUs keep their own nodes when MLX falls back to the CPU.
+        settings = replace(self._settings, gpus=(self._gpu.uuid,)) if self._gpu else self._settings
+        return device_rules(settings, is_further=self._further is not None)
+
+    async def _measure(self, device: Device, build: str) -> None:
+        ports, on_crash = self._ports, partial(self._give_up, device.device_id)
+        if device.is_cpu:
+            await _build_llama_kernels()
+        await device_probe(ports.this_node, ports.seats, ports.store, ports.parts, device, build, on_crash).run()
+
+    def _on_fault(self, nursery: trio.Nursery, fault: RunnerFault) -> None:
+        model_id, card = fault.placement.model_id, self._ports.this_node.own_card()
+        guilty, innocent = self._blame.judge(fault, card)
+        if guilty is not None:
+            self._give_up(guilty, f"{fault.what} (with {model_id})")
+        for device_id in innocent:
+            log.warning("%s also fails on the CPU, so the GPU is used again", model_id)
+            if device := self._failed_gpu if device_id == MLX_GPU else self.devices.tried(device_id):
+                with suppress(OSError):
+                    self._trials.forget(device)
+        if is_interruption(fault.what):
+            log.warning("macOS has interrupted the GPU, so %s continues with smaller prefill chunks", model_id)
+            self._ports.this_node.announce(gpu_interruptions=card.gpu_interruptions + 1)
+            nursery.start_soon(self._forget_interruption)
+        if fault.reason == NAN_REASON:
+            # Clear the model's prefix cache, which may already contain NaN. Padded steps and a last stage's prefill are
+            # not checked for it.
+            nursery.start_soon(self._clear_cache, model_id)
+
+    async def _forget_interruption(self) -> None:
+        await trio.sleep(INTERRUPTION_SECONDS)
+        node = self._ports.this_node
+        node.announce(gpu_interruptions=node.own_card().gpu_interruptions - 1)
+
+    async def _clear_cache(self, model_id: ModelId) -> None:
+        try:
+            await self._ports.clear_cache(model_id)
+        except (MeshinferError, OSError) as error:
+            log.warning("the prefix cache of %s may contain NaN, and cannot be cleared: %s", model_id, error)
+
+    def _give_up(self, device_id: str, why: str) -> None:
+        if device_id != MLX_GPU:
+            self.devices.give_up(device_id, why)
+        else:
+            verdict = self._trials.ban(mlx_device(self._gpu), why)
+            log.warning("%s", verdict.warning)
+            if self._further:
+                self._ports.this_node.start_draining()
+                self._ports.leave()
+            else:
+                self._failed_gpu = verdict.device
+                self._move_mlx(nvidia.CPU, assumed_cpu(self._machine, self._settings))
+        self._runners.fail_seats(partial(uses_device, device_id), why)
+
+    async def _prepare_cpu(self) -> None:
+        """Measure the CPU and publish the result, which may compile the CPU kernels. No runner starts until then."""
+        try:
+            self._announce(await measure_with(self._settings))
+        except MeshinferError as error:
+            log.warning("MLX does not work on the CPU either: %s", error)
+
+    async def _return_to(self, gpu: TriedDevice) -> None:
+        """Move MLX back to the GPU once its ban ends. No new trial is needed: it passed one at start-up."""
+        while await trio.to_thread.run_sync(self._trials.failure, gpu):
+            await sleep_to_tick(LOOK_SECONDS)
+        self._failed_gpu = None
+        self._move_mlx(self._first_device, self._first_machine)
+        self._runners.fail_seats(partial(uses_device, MLX_GPU), "its node returns to its GPU")
+
+    def _move_mlx(self, device: str, machine: MachineFacts) -> None:
+        os.environ[nvidia.DEVICE_VARIABLE] = device
+        self._on_this_device.cancel()
+        self._runners.hold_starts()
+        # Withdraw llama.cpp's devices, because the names of their memory pools depend on MLX's device.
+        self.devices.withdraw()
+        self._announce(machine)
+
+    def _announce(self, machine: MachineFacts) -> None:
+        self._machine = machine
+        self._ports.this_node.announce(
+            accelerator=machine.accelerator,
+            computes_float32=machine.computes_float32,
+            keeps_weights=machine.keeps_weights,
+            compute_capability=machine.compute_capability,
+            memory_total_bytes=machine.memory_total_bytes,
+            memory_usable_bytes=machine.memory_usable_bytes,
+            runner_overhead_bytes=settings_on(machine, self._settings).runner_overhead_bytes,
+            speeds=(),
+        )
+
+
+def _versions(device: TriedDevice) -> tuple[str, str]:
+    """Describe the engine's build and the drivers for a bug report. It blocks."""
+    if device.engine == LLAMA_ENGINE:
+        engine = f"llama-cpp-python {LLAMA_VERSION}, build {device.build[:8]}"
+    else:
+        engine = f"MLX {metadata.version('mlx')}, mlx-lm {metadata.version('mlx-lm')}"
+    return f"{engine}, on {device.backend}", " ".join(driver_versions().split())
+
+
+async def _build_llama_kernels() -> None:
+    """Build the CPU kernels if they are due, as after an update. Models that load meanwhile run without them."""
+    if await trio.to_thread.run_sync(llama_kernels.is_build_due):
+        log.info("preparing the CPU kernels for llama.cpp")
+        with suppress(OSError):
+            await run_job(llama_kernels.build_command("--background"), _KERNEL_BUILD_SECONDS)
+        if problem := await trio.to_thread.run_sync(llama_kernels.problem):
+            log.info("%s", problem)

@@ -1,0 +1,376 @@
+"""Checks this node's GPUs with the models that they load, and keeps a model off a GPU that computes it wrongly.
+
+| the seat | its check (`engine.layer_check`) |
+|---|---|
+| has kinds of layers never checked on its GPU | runs before the load, in the memory that the seat has reserved |
+| replaces a lost or leaving one, so that responses wait | runs after the load |
+| has only a new chunk size or KV format, or the check has lacked time or memory | runs after the load |
+
+A fault is announced on the node's card before the seat fails. So the usual repair chooses other devices, and origins end
+the responses that the GPU has computed. Every runner starts through `_before_load`, whatever a planner has seen.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from meshinfer.base.errors import EngineFault, MeshinferError
+from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.ticks import tick_seconds
+from meshinfer.base.units import GIB
+from meshinfer.machine.device_faults import MLX_GPU
+from meshinfer.machine.device_trials import TriedDevice
+from meshinfer.machine.layer_jobs import DeviceCheck, check_device
+from meshinfer.machine.model_verdicts import ModelVerdict, ModelVerdicts
+from meshinfer.node.cache_control import CacheControl
+from meshinfer.node.this_node import ThisNode
+from meshinfer.prefix_cache.privacy import CacheReport
+from meshinfer.seats.held_runner import HeldRunner
+from meshinfer.seats.runners import SeatRunners
+from meshinfer.topology.card import MAX_MODEL_FAULTS, ModelFault
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.layer_check import CHECK_LAYERS, LM_HEAD, CheckOrder, CheckReply, CheckRequest, DeviceReport
+from meshinfer.wire.messages import Deletion
+
+log = logging.getLogger(__name__)
+
+_WAITING_SECONDS, _LATER_SECONDS = 90.0, 450.0
+"""Time limits for one run of a check, before a load and after it. A driver may first compile kernels for minutes."""
+_SELF_TEST_SECONDS = 3 * _LATER_SECONDS
+"""How long a node may take for a self-test, which may wait for another check and confirm an error."""
+_LOOK_SECONDS = 2.0
+_YIELD_SECONDS = 0.25
+"""How often a check that borrows an idle runner's memory polls for a new session, which cancels the check."""
+_CLEAR_SECONDS = 3.0
+"""How long a seat on a faulty GPU keeps running while the other nodes clear their prefix caches.
+
+A node that misses this deadline clears its cache when the replicated cache rules reach it.
+"""
+_EXPLAINED_FAULTS = 6
+"""The maximum number of faults that carry their explanation on this node's card."""
+
+
+@dataclass(slots=True)
+class CheckPorts:
+    """What `LayerChecks` needs from the machine. With the defaults, a node has no GPU."""
+
+    verdicts: ModelVerdicts
+    identify: Callable[[str, str], TriedDevice | None] = lambda _engine, _device_id: None
+    """Maps an engine and a device id to the key under which that device's verdicts are stored.
+
+    Returns None if the engine does not currently use the device.
+    """
+    check: Callable[[CheckOrder, float], Awaitable[DeviceCheck]] = check_device
+    versions: Callable[[TriedDevice], tuple[str, str]] = lambda device: (device.engine, "")
+    """Describes a device's engine and drivers for a bug report. It blocks."""
+
+
+class LayerChecks:
+    """Writes `model_faults` to this node's card, and serves self-tests; `run` starts it."""
+
+    def __init__(self, this_node: ThisNode, runners: SeatRunners, cache: CacheControl) -> None:
+        self._this_node, self._runners, self._cache = this_node, runners, cache
+        self.ports = CheckPorts(ModelVerdicts(this_node.settings.home))
+        self._finished: set[tuple[TriedDevice, str, CheckOrder]] = set()
+        """The checks that would yield no new results if repeated, each with its model's digest."""
+        self._ready_epochs, self._deleted_epochs = Counter[InstanceId](), Counter[InstanceId]()
+        """For each instance, the last epoch in which it was ready, and the last that was deleted."""
+        self._checking, self._publishing = trio.Lock(), trio.Lock()
+        self._later: set[trio.CancelScope] = set()
+        """The cancel scopes of the checks that run after a load.
+
+        A new load cancels these checks instead of waiting for them, and they start again later.
+        """
+        self._faults: list[ModelVerdict] = []
+        """The stored faults, as they were last read."""
+        self._in_force: set[ModelFault] = set()
+        """The faults of present devices and models, of which the card may list only some."""
+        runners.before_load, runners.after_load = self._before_load, self._after_load
+        this_node.transport.serve(CHECK_LAYERS, self._on_request)
+
+    async def run(self) -> None:
+        """Keep the faults on the card up to date with the mesh and with the user's commands, until cancelled."""
+        watch = self._this_node.mesh.changes()
+        await self._publish()
+        while True:
+            ready = (each for each in self._this_node.instances() if each.state == "ready")
+            self._ready_epochs |= Counter({each.instance_id: each.epoch for each in ready})
+            # `meshinfer engine retry` and `trust` change only the files, so those are polled while there is a fault.
+            with trio.move_on_after(tick_seconds(_LOOK_SECONDS) if self._faults else math.inf):
+                await watch.changed()
+            if self._faults:
+                await self._publish()
+
+    def deleted(self, deletion: Deletion) -> None:
+        """Record that an instance was unloaded, so that its next placement is not mistaken for a failover."""
+        self._deleted_epochs |= Counter({deletion.instance_id: deletion.epoch})
+
+    # --- loads ----------------------------------------------------------------------------------
+
+    async def _before_load(
+        self, instance_id: InstanceId, placement: Placement, seat: Seat, files: Callable[[], Awaitable[Path]]
+    ) -> None:
+        """Check the seat's GPUs if that is due and no response waits. Raises EngineFault if one is faulty."""
+        devices = self._gpus_of(placement, seat)
+        if not (placement.embedder or placement.stands_in_for or self._is_awaited(instance_id)):
+            for device_id, device in devices.items():
+                verdict, layers = await self._verdict(device, placement), _layers_of(placement, seat)
+                if not (verdict.fault or layers <= {*verdict.tried}):
+                    order = self._order(placement, seat, device_id, await files())
+                    for scope in self._later:
+                        scope.cancel()
+                    await self._check(device, order, placement, delays_load=True)
+        for device in devices.values():
+            if (verdict := await self._verdict(device, placement)).is_faulty:
+                await self._publish()
+                raise EngineFault(_seat_error(verdict))
+
+    def _is_awaited(self, instance_id: InstanceId) -> bool:
+        """Whether responses may be waiting for a new seat of the instance, after a node was lost or began to leave."""
+        instance = self._this_node.instance(instance_id)
+        if instance is None or instance.state != "ready":
+            reports = (seat for card in self._this_node.mesh.topology().nodes for seat in card.seats)
+            with_steps = (each.epoch for each in reports if each.instance_id == instance_id and each.step_seconds)
+            return max((self._ready_epochs[instance_id], *with_steps)) > self._deleted_epochs[instance_id]
+        return not self._this_node.staying().issuperset(instance.placement.node_ids)
+
+    async def _after_load(self, held: HeldRunner) -> None:
+        """Check what no check before the load has covered. The caller cancels this when the runner ends."""
+        placement, seat = held.placement, held.seat
+        for device_id, device in self._gpus_of(placement, seat).items():
+            assert held.path is not None
+            order, verdict = self._order(placement, seat, device_id, held.path), await self._verdict(device, placement)
+            is_covered = _layers_of(placement, seat) <= {*verdict.passed} and _sizes(order) in verdict.sizes
+            # Handle a fault that was found while this runner was starting.
+            if verdict.is_faulty:
+                self._fail_seats(placement.model_digest, device_id, verdict)
+            elif not (verdict.fault or is_covered or placement.embedder):
+                while not await self._check_if_room(held, partial(self._check, device, order, placement)):
+                    pass
+
+    async def _check_if_room(self, held: HeldRunner, check: Callable[[], Awaitable[None]]) -> bool:
+        """Run `check` after a pause that lets waiting responses resume. Returns whether the check ran to its end.
+
+        If responses may need the free memory, it runs only while the runner is idle.
+        """
+        await trio.sleep(_LOOK_SECONDS)
+        own = self._this_node.own_card()
+        pools = [gpu.pool for each in held.seat.offload.gpus if (gpu := own.device(each.device_id))]
+        free_bytes = min(map(own.free_bytes, pools), default=own.memory_free_bytes)
+        has_room = free_bytes >= GIB + 2 * held.weight_bytes // held.seat.layers
+
+        def may_run() -> bool:
+            return has_room or not (held.heartbeat and held.heartbeat.sessions)
+
+        async def watch(scope: trio.CancelScope) -> None:
+            while may_run():  # noqa: ASYNC110 - a heartbeat raises no event
+                await trio.sleep(_YIELD_SECONDS)
+            scope.cancel()
+
+        if not may_run():
+            return False
+        has_ended = False
+        async with trio.open_nursery() as nursery:
+            self._later.add(scope := nursery.cancel_scope)
+            nursery.start_soon(watch, scope)
+            try:
+                await check()
+                has_ended = True
+            finally:
+                self._later.discard(scope)
+                scope.cancel()
+        return has_ended
+
+    def _gpus_of(self, placement: Placement, seat: Seat) -> dict[str, TriedDevice]:
+        if not self._this_node.settings.check_gpus:
+            return {}
+        return {key: device for key, device in self._devices_of(placement, seat).items() if key != CPU_DEVICE}
+
+    def _devices_of(self, placement: Placement, seat: Seat) -> dict[str, TriedDevice]:
+        """The seat's GPUs by id, or its CPU if it has none."""
+        engine = placement.engine_of(seat)
+        ids = [gpu.device_id for gpu in seat.offload.gpus] or [MLX_GPU, CPU_DEVICE]
+        return {device_id: device for device_id in ids if (device := self.ports.identify(engine, device_id))}
+
+    def _order(self, placement: Placement, seat: Seat, device_id: str, path: Path) -> CheckOrder:
+        run = placement.as_run
+        chunk_tokens = min(run.chunk_tokens or self._this_node.settings.prefill_chunk_tokens, run.pool_tokens)
+        # Slots grow with demand, so a batch is checked even if the model starts with one slot.
+        slots = max(run.slots, run.max_concurrency)
+        engine = placement.engine_of(seat)
+        return CheckOrder(str(path), engine, device_id, seat.start, seat.end, chunk_tokens, slots, run.kv_format)
+
+    async def _verdict(self, device: TriedDevice, placement: Placement) -> ModelVerdict:
+        return await self._this_node.in_thread(
+            partial(self.ports.verdicts.of, device, placement.model_id, placement.model_digest)
+        )
+
+    async def _check(
+        self, device: TriedDevice, order: CheckOrder, placement: Placement, *, delays_load: bool = False
+    ) -> None:
+        """Check the layers that have not passed at these sizes, unless another seat's check has just done that."""
+        async with self._checking:
+            verdict = await self._verdict(device, placement)
+            if verdict.fault or (verdict.tried and (device, placement.model_digest, order) in self._finished):
+                return
+            passed = verdict.passed if _sizes(order) in verdict.sizes else ()
+            began, seconds = trio.current_time(), _WAITING_SECONDS if delays_load else _LATER_SECONDS
+            result = await self._runners.probe_gate.start(
+                partial(self.ports.check, replace(order, passed=passed), seconds)
+            )
+            outcome = result.fault or "; ".join(f"{part.kind}: {part.skipped or 'passed'}" for part in result.parts)
+            log.info(
+                "checked %s with %s in %.1f s: %s",
+                device.name,
+                placement.model_id,
+                trio.current_time() - began,
+                outcome,
+            )
+            if result.is_final and not result.fault:
+                self._finished.add((device, placement.model_digest, order))
+            await self._record(device, order, placement, result, has_delayed_load=delays_load)
+
+    async def _record(
+        self,
+        device: TriedDevice,
+        order: CheckOrder,
+        placement: Placement,
+        result: DeviceCheck,
+        *,
+        has_delayed_load: bool = False,
+    ) -> None:
+        # Shield this from cancellation: a fault fails the seat, which cancels the task that runs this code.
+        with trio.CancelScope(shield=True):
+            before = await self._verdict(device, placement)
+            tried = {*before.tried, *result.passed}
+            # If a check after the load lacked memory, its layers stay untried. It is then repeated before the next
+            # load, when the memory is free.
+            if has_delayed_load or result.is_final:
+                tried |= {*range(order.start, order.end), *[LM_HEAD] * (order.end == placement.layer_count)}
+            verdict = replace(
+                before,
+                passed=tuple(sorted({*before.passed, *result.passed})),
+                tried=tuple(sorted(tried)),
+                sizes=tuple(sorted({*before.sizes, *[_sizes(order)] * bool(result.passed)})),
+                fault=result.fault or before.fault,
+                may_have_spoilt=before.may_have_spoilt or (bool(result.fault) and await self._may_have_run(placement)),
+            )
+            await self._this_node.in_thread(partial(self.ports.verdicts.record, verdict))
+            if result.fault:
+                await self._publish()
+
+    async def _may_have_run(self, placement: Placement) -> bool:
+        """Whether this node may already have computed some of the model's KV cache.
+
+        That is so if it runs the model, or has stored blocks of it. While other nodes serve the model, the blocks here
+        are replicas of theirs and do not count, because clearing the cache would cost those nodes a long prefill.
+        """
+        node = self._this_node
+        if self._runners.has_loaded(placement.model_digest):
+            return True
+        if any(each.state == "ready" for each in node.instances_of(placement.model_id)):
+            return False
+        report = (await self._cache.reports((node.node_id,)))[node.node_id]
+        return isinstance(report, CacheReport) and any(each.model_id == placement.model_id for each in report.models)
+
+    # --- the card -------------------------------------------------------------------------------
+
+    async def _publish(self) -> None:
+        """Put the stored faults on the card. End the seats on a GPU that their model now avoids."""
+        async with self._publishing:
+            node, stored = self._this_node, await self._this_node.in_thread(self.ports.verdicts.all)
+            self._faults = [each for each in stored if each.is_faulty and node.settings.check_gpus]
+            cards = node.mesh.topology().nodes
+            held = {each.digest for card in cards for each in (*card.models, *card.parts, *card.rank_parts)}
+            held |= {each.model_digest for card in cards for each in card.placements}
+            current = {
+                ModelFault(each.model_digest, device_id, each.warning.what[:640], each.warning.do[:320]): each
+                for each in self._faults
+                if each.model_digest in held
+                for device_id in [each.device.device_id if each.device.engine == LLAMA_ENGINE else MLX_GPU]
+                if self.ports.identify(each.device.engine, device_id) == each.device
+            }
+            faults = [*current][:MAX_MODEL_FAULTS]
+            faults[_EXPLAINED_FAULTS:] = (replace(each, what="", do="") for each in faults[_EXPLAINED_FAULTS:])
+            if tuple(faults) != node.own_card().model_faults:
+                node.announce(model_faults=tuple(faults))
+            before, self._in_force = self._in_force, {*current}
+            for fault, verdict in current.items():
+                if fault not in before:
+                    await self._react(fault, verdict)
+
+    async def _react(self, fault: ModelFault, verdict: ModelVerdict) -> None:
+        log.warning("%s", verdict.warning)
+        if verdict.may_have_spoilt:
+            # Clear first, or the other stages would keep the running sessions' KV caches for the repair.
+            try:
+                with trio.move_on_after(_CLEAR_SECONDS):
+                    await self._cache.clear(verdict.model_id, None)
+            except (MeshinferError, OSError) as error:
+                log.warning("the prefix cache of %s may be wrong, and cannot be cleared: %s", verdict.model_id, error)
+            else:
+                await self._this_node.in_thread(
+                    partial(self.ports.verdicts.record, replace(verdict, may_have_spoilt=False))
+                )
+        self._fail_seats(fault.model_digest, fault.device_id, verdict)
+
+    def _fail_seats(self, model_digest: str, device_id: str, verdict: ModelVerdict) -> None:
+        def is_affected(placement: Placement, seat: Seat) -> bool:
+            return placement.model_digest == model_digest and device_id in self._gpus_of(placement, seat)
+
+        self._runners.fail_seats(is_affected, _seat_error(verdict))
+
+    # --- self-tests -----------------------------------------------------------------------------
+
+    async def self_test(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
+        """Have a node check all devices of its seats of an instance. Raises MeshinferError if it does not reply."""
+        if node_id == self._this_node.node_id:
+            return await self._self_test(instance_id)
+        request = encode(CheckRequest(instance_id))
+        return decode(CheckReply, await self._this_node.mesh.call(node_id, CHECK_LAYERS, request, _SELF_TEST_SECONDS))
+
+    async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
+        del peer
+        return encode(await self._self_test(decode(CheckRequest, payload).instance_id))
+
+    async def _self_test(self, instance_id: InstanceId) -> CheckReply:
+        self._this_node.dormancy.note_activity()
+        reports: list[DeviceReport] = []
+        for held in self._runners.loaded(instance_id):
+            placement, seat = held.placement, held.seat
+            for device_id, device in self._devices_of(placement, seat).items():
+                assert held.path is not None
+                order = self._order(placement, seat, device_id, held.path)
+                async with self._checking:
+                    earlier = await self._verdict(device, placement)
+                    result = await self._runners.probe_gate.start(partial(self.ports.check, order, _LATER_SECONDS))
+                    if device_id != CPU_DEVICE:
+                        await self._record(device, order, placement, result)
+                engine, drivers = await self._this_node.in_thread(partial(self.ports.versions, device))
+                facts = device.name[:512], engine[:512], drivers[:2048], seat.start, seat.end, result.parts[:64]
+                has_passed = _layers_of(placement, seat) <= {*earlier.passed}
+                reports.append(DeviceReport(*facts, result.fault[:512], earlier.fault[:512], has_passed))
+        return CheckReply(tuple(reports[:64]))
+
+
+def _layers_of(placement: Placement, seat: Seat) -> set[int]:
+    """All layers of a seat. Its GPU may compute even those in RAM, which llama.cpp uploads for a prefill."""
+    return {*range(seat.start, seat.end), *[LM_HEAD] * (seat.end == placement.layer_count)}
+
+
+def _seat_error(verdict: ModelVerdict) -> str:
+    return f"{verdict.device.name} computes this model wrongly: {verdict.fault}"
+
+
+def _sizes(order: CheckOrder) -> str:
+    return f"{order.chunk_tokens} {order.kv_format} {'batch' if order.slots > 1 else 'single'}"

@@ -1,0 +1,141 @@
+"""Writes and reads `log.jsonl` in the home: one line for each message, however the agent was started.
+
+A line has the text that may be shared. It also has the whole text, for this laptop's owner.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from logging.handlers import QueueHandler, QueueListener, RotatingFileHandler
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from meshinfer.base.ids import ModelId
+from meshinfer.base.node_names import known_models, known_names, with_names
+from meshinfer.node.logs.wording import is_for_people, shared_text
+from meshinfer.system.files import read_file, remove
+from meshinfer.system.privacy import touch_private
+from meshinfer.system.redaction import replaced, secret_texts, without_paths_and_ids
+from meshinfer.wire.logs import MAX_TEXT_CHARACTERS, LogEntry, LogPage, LogQuery
+
+_NAMES = ("log.jsonl.1", "log.jsonl")
+"""The earlier and the present file."""
+_FILE_BYTES = 512 * 1024
+"""The size at which the present file replaces the earlier one. It holds about 3,000 messages."""
+_PAGE_BYTES = 128 * 1024
+"""Half of the largest message between nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Line:
+    entry: LogEntry
+    whole: str = ""
+    """The whole text, if it differs from the shared one."""
+
+
+def read_log(home: Path, query: LogQuery, *, is_for_owner: bool = False) -> LogPage:
+    """The entries that `query` selects. Only the owner of this laptop gets whole texts. Blocks on disk I/O."""
+    lines = list(_lines(home))
+    last = lines[-1].entry.number if lines else 0
+    after = query.after if query.after <= last else 0  # the log was deleted meanwhile
+    entries = [
+        replace(line.entry, text=line.whole) if is_for_owner and line.whole else line.entry
+        for line in lines
+        if line.entry.number > after and line.entry.time >= query.since
+        if query.details or line.entry.level != "detail"
+    ]
+    if query.tail is not None:
+        entries = entries[max(0, len(entries) - query.tail) :]
+    size = 0
+    for count, entry in enumerate(entries):
+        if (size := size + len(msgspec.json.encode(entry))) > _PAGE_BYTES:
+            return LogPage(tuple(entries[:count]), entries[count - 1].number, has_more=True)
+    return LogPage(tuple(entries), last)
+
+
+def delete_log(home: Path) -> None:
+    for name in _NAMES:
+        with suppress(FileNotFoundError):
+            remove(home / name)
+
+
+def _lines(home: Path) -> Iterator[_Line]:
+    decoder = msgspec.json.Decoder(_Line)
+    for name in _NAMES:
+        with suppress(OSError):
+            for line in read_file(home / name).splitlines():
+                with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # a crash or a full disk can cut a line
+                    yield decoder.decode(line)
+
+
+@contextmanager
+def writing_log(home: Path, directories: Iterable[Path], secrets: Iterable[str]) -> Generator[None]:
+    """Write meshinfer's messages to the log, in a thread. The caller holds the lock on the home.
+
+    `directories` and `secrets` are removed from what is shared.
+    """
+    records: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
+    file = _LogFile(home, secret_texts((home, *directories), secrets))
+    writer, handler, logger = QueueListener(records, file), _Entries(records), logging.getLogger("meshinfer")
+    handler.setLevel(logging.INFO)
+    writer.start()
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        writer.stop()
+        with suppress(OSError):
+            file.close()
+
+
+class _Entries(QueueHandler):
+    def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
+        """Word the message at once, because its arguments may change before it is written."""
+        prepared = super().prepare(record)
+        prepared.__dict__["shared"] = shared_text(record)
+        return prepared
+
+
+class _LogFile(RotatingFileHandler):
+    def __init__(self, home: Path, private: Mapping[str, str]) -> None:
+        super().__init__(home / _NAMES[-1], maxBytes=_FILE_BYTES, backupCount=1, encoding="utf-8", delay=True)
+        self._private = private
+        self._number = max((line.entry.number for line in _lines(home)), default=0)
+
+    def _open(self) -> Any:
+        touch_private(Path(self.baseFilename))
+        file = super()._open()
+        file.write("\n" * bool(file.tell()))  # end a line that a crash has cut
+        return file
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._number += 1
+        super().emit(record)
+
+    def format(self, record: logging.LogRecord) -> str:
+        shared = _cut(without_paths_and_ids(replaced(with_names(record.__dict__["shared"]), self._private)))
+        whole = _cut(with_names(record.getMessage()))
+        if record.levelno >= logging.WARNING:
+            level = "error" if record.levelno >= logging.ERROR else "warning"
+        else:
+            level = "info" if is_for_people(record) else "detail"
+        names = tuple(sorted({name for name in known_names().values() if name in shared}))[:64]
+        models = tuple(ModelId(each) for each in known_models() if each in shared)[:64]
+        entry = LogEntry(self._number, record.created, level, shared, names, models)
+        return msgspec.json.encode(_Line(entry, "" if whole == shared else whole)).decode()
+
+    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
+        """Drop the message. The disk is probably full, and the agent's own output still has it."""
+
+
+def _cut(text: str) -> str:
+    """Shorten a text in the middle, because a traceback ends with its cause. Names can have invalid bytes."""
+    text, half = text.encode(errors="replace").decode(), MAX_TEXT_CHARACTERS // 2
+    return text if len(text) <= MAX_TEXT_CHARACTERS else f"{text[: half - 1]}…{text[-half:]}"

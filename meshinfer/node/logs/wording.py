@@ -1,0 +1,71 @@
+"""Which log messages are for users, and what of a message may leave this laptop.
+
+Any error can quote a prompt, a file's name or a client's address, and no pattern finds those. So a message keeps its
+arguments only if it comes from code that handles nothing but laptops and models. Of any other, only the fixed wording
+and the numbers are shared. A traceback keeps its frames and the error's type.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from pathlib import Path
+
+NOTICES = "meshinfer.cli.commands.up"
+"""The logger for the changes of the mesh that `api.admin.notices` words."""
+LIFETIME = "meshinfer.lifetime"
+"""The logger for the agent's start and end. Only the log file has its messages."""
+
+_NEWS = frozenset(
+    (
+        NOTICES,
+        LIFETIME,
+        "meshinfer.agent.parts",
+        "meshinfer.mesh.dropouts",
+        "meshinfer.mesh.roster_keeper",
+        "meshinfer.machine.facts",
+        "meshinfer.node.model_files.files",
+        "meshinfer.failover.interruptions",
+        "meshinfer.sessions.loading",
+    )
+)
+"""Loggers whose INFO messages are shown to users: mesh changes and slow operations."""
+_IMPERSONAL = (
+    NOTICES,
+    LIFETIME,
+    "meshinfer.agent.main",
+    "meshinfer.agent.parts",
+    "meshinfer.agent.card",
+    *(f"meshinfer.mesh.{each}" for each in ("mesh", "membership", "dropouts", "live_topology", "links", "stalls")),
+    *(f"meshinfer.mesh.{each}" for each in ("routes", "connection_warnings", "lan_access", "roster_keeper")),
+    *(f"meshinfer.{each}" for each in ("placement", "failover", "seats", "machine", "sessions.shared_prefill")),
+    *(f"meshinfer.node.{each}" for each in ("reachability", "cache_control", "cache_upkeep")),
+    "meshinfer.node.model_files.files",
+    "meshinfer.sessions.answering",
+    "meshinfer.sessions.loading",
+    "meshinfer.models.transfer",
+    "meshinfer.transport.router",
+)
+"""The beginnings of the names of loggers whose arguments may be shared."""
+_RELAYING = "meshinfer.machine.gpu_nodes"
+"""It repeats every message of another GPU's node, which has a log of its own."""
+_LEFT_OUT = "<private>"
+
+
+def is_for_people(record: logging.LogRecord) -> bool:
+    """Whether this message is shown without `--verbose`."""
+    return record.levelno >= logging.WARNING or record.name in _NEWS
+
+
+def shared_text(record: logging.LogRecord) -> str:
+    """The message without anything that a client, a document or a stranger may have put into it."""
+    if record.name.startswith(_IMPERSONAL) and record.name != _RELAYING:
+        text = record.getMessage()
+    else:
+        arguments = tuple(each if isinstance(each, int | float) else _LEFT_OUT for each in record.args or ())
+        text = f"{record.name.removeprefix('meshinfer.')}: {str(record.msg) % arguments if arguments else record.msg}"
+    kind, _, frames = record.exc_info or (None, None, None)
+    if kind is None:
+        return text
+    places = (f"{Path(each.filename).name}:{each.lineno} {each.name}" for each in traceback.extract_tb(frames))
+    return "\n  ".join((f"{text}: {kind.__name__}", *places))

@@ -1,0 +1,335 @@
+"""Entry point of the runner process: `python -m meshinfer.runner …`.
+
+    seat --fd N               serve a seat; the agent sends commands over the inherited socket N
+    describe DIRECTORY ID     print the model's card, and write a file that lists which stages need each tensor
+    check DIRECTORY           check from its config whether a model can run here
+    tokenizer DIRECTORY       make tokenizer.json from older tokenizer files
+    template FILE             check whether a chat template compiles
+    derive DIRECTORY FILE…    write the config and the text files of a GGUF model
+    params DIRECTORY          write the config and the text files of a model in Mistral's own layout
+    accelerator               print which device this machine computes on
+    devices                   print the devices that llama.cpp finds, if its CPU backend passes a test
+    trial DEVICE              compare llama.cpp's results on a GPU with those on the CPU
+    layers SIDE DIRECTORY     run one side of the layer check, `reference` or `device`, on the job in DIRECTORY
+    speed --kinds K,…         measure this machine's speed and how much memory it can provide
+    reference DIRECTORY FILE  print mlx-lm's own results for the self-test's question in FILE
+    buffers                   compare limits of Metal's command buffers, for the self-test
+    grammar --fd N …          track grammars for structured output; the runner sends commands over the pipe N
+
+All commands except `seat` and `grammar` are short jobs. They print one line of JSON; on failure it is {"error": …} and
+the exit code is 1. Seats, `describe`, `check` and `speed` use the engine interface. MLX-specific jobs import MLX inside
+their functions, because `prepare_process` has to run first.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import msgspec
+
+from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.ids import parse_model_id
+from meshinfer.base.threads import exit_on_thread_resource_error, pause
+from meshinfer.engine.interface import find_engine
+from meshinfer.engine.mlx.machine.cuda import choose_gpus, spare_the_gpu, use_cuda
+from meshinfer.engine.mlx.machine.platform import Platform, choose_reference, prepare_process
+from meshinfer.machine.other_programs import probe_loads, wait_for_calm, watching_others
+from meshinfer.models.engine_crashes import unexpected_error
+from meshinfer.models.formats.filenames import TENSOR_USES
+from meshinfer.models.formats.gguf import stored_gguf
+from meshinfer.system.hardware.cpu import cpu_timer, thread_count, usable_cores
+from meshinfer.system.hardware.disk_speed import mapped_read_rate, parallel_read_rate
+from meshinfer.system.native.gpu_backends import hide_gpus
+from meshinfer.system.priority import lower_priority, prefer_low_latency
+from meshinfer.system.processes import MessageSocket, error_line, parent_socket
+from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.wire.layer_check import ORDER_FILE, START_FILE, CheckOrder
+from meshinfer.wire.records import MAX_RECORD_BYTES
+from meshinfer.wire.speed_probe import LayerShape, SpeedReport
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="meshinfer.runner", description="Started by the agent; not meant to be run by hand."
+    )
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("seat").add_argument("--fd", type=int, required=True)
+    describe = commands.add_parser("describe")
+    describe.add_argument("directory", type=Path)
+    describe.add_argument("model_id")
+    describe.add_argument("--digest", default="", help="of its files, if it is known; otherwise they are all read")
+    commands.add_parser("check").add_argument("directory", type=Path)
+    commands.add_parser("tokenizer").add_argument("directory", type=Path)
+    commands.add_parser("params").add_argument("directory", type=Path)
+    commands.add_parser("template").add_argument("file", type=Path)
+    derive = commands.add_parser("derive")
+    derive.add_argument("directory", type=Path)
+    derive.add_argument("files", type=Path, nargs="+")
+    commands.add_parser("accelerator")
+    commands.add_parser("devices").add_argument("--only-cpu", action="store_true")
+    commands.add_parser("trial").add_argument("device")
+    layers = commands.add_parser("layers")
+    layers.add_argument("side", choices=("reference", "device"))
+    layers.add_argument("directory", type=Path)
+    speed = commands.add_parser("speed")
+    speed.add_argument("--kinds", default="")
+    speed.add_argument("--shapes", default="", help="one for each kind, such as 576x1536x9x3x49152")
+    speed.add_argument("--seconds", type=float, default=5.0)
+    speed.add_argument("--memory-bytes", type=int, default=0, help="0: do not test memory")
+    speed.add_argument("--device", default="", help="measure llama.cpp on this one of its devices")
+    speed.add_argument("--disk", type=Path, help="measure the disk of this directory; alone, it needs no engine")
+    reference = commands.add_parser("reference")
+    reference.add_argument("directory", type=Path)
+    reference.add_argument("question", type=Path)
+    commands.add_parser("buffers")
+    grammar = commands.add_parser("grammar")
+    grammar.add_argument("--fd", type=int, required=True)
+    grammar.add_argument("--vocabulary", type=int, required=True, help="number of token ids")
+    grammar.add_argument("directory", type=Path)
+    given = parser.parse_args()
+    logging.basicConfig(level=logging.INFO, format="%(name)s: %(message)s", stream=sys.stderr)
+    if given.command in {"seat", "grammar", "speed"}:
+        prefer_low_latency()
+    if given.command in {"describe", "check"}:
+        spare_the_gpu()
+    match given.command:
+        case "seat":
+            from meshinfer.runner.seat_process import be_seat  # noqa: PLC0415 - the pipeline doubles a short job's start-up
+
+            exit_on_thread_resource_error()
+            be_seat(parent_socket(given.fd))
+        case "describe":
+            _job(lambda: _describe(given.directory, given.model_id, given.digest))
+        case "check":
+            _job(lambda: _check(given.directory))
+        case "tokenizer":
+            _job(lambda: _tokenizer(given.directory))
+        case "params":
+            _job(lambda: _params(given.directory))
+        case "template":
+            _job(lambda: _template(given.file))
+        case "derive":
+            _job(lambda: _derive(given.files, given.directory))
+        case "grammar":
+            from meshinfer.text.grammar.process import follow_grammars  # noqa: PLC0415 - loads llguidance
+
+            follow_grammars(MessageSocket(parent_socket(given.fd), MAX_RECORD_BYTES), given.directory, given.vocabulary)
+            os._exit(0)
+        case "reference":
+            _job(lambda: _reference(given.directory, given.question))
+        case "buffers":
+            _job(_buffers)
+        case "devices":
+            _job(lambda: _devices(only_cpu=given.only_cpu))
+        case "trial":
+            _job(lambda: _trial(given.device))
+        case "layers":
+            _job(lambda: _layers(given.directory, is_reference=given.side == "reference"))
+        case "speed":
+            _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes, given.device, given.disk))
+        case _:
+            _job(_accelerator)
+
+
+def _job(work: Callable[[], str]) -> NoReturn:
+    """Run `work`, print its result or error as one line (see `system.processes`), and exit."""
+    try:
+        line, code = work(), 0
+    except MeshinferError as error:
+        line, code = error_line(error), 1
+    except OSError as error:
+        line, code = error_line(BadInput(str(error), expected="files that can be read and written")), 1
+    except Exception as error:  # noqa: BLE001 - any error ends this process, and the caller must learn which
+        traceback.print_exc()
+        line, code = error_line(unexpected_error(error)), 1
+    print(line, flush=True)  # noqa: T201 - the job's result
+    sys.stderr.flush()
+    os._exit(code)  # skip Python's shutdown, during which MLX's threads may abort the process
+
+
+def _describe(directory: Path, model_id: str, digest: str) -> str:
+    from meshinfer.engine import gguf_model  # noqa: PLC0415 - loads tokenizers
+
+    describe = gguf_model.describe if stored_gguf(directory) else find_engine().describe
+    card, uses = describe(directory, parse_model_id(model_id), digest)
+    listed = [(file, tensor, *use) for (file, tensor), use in uses.items()]
+    (directory / TENSOR_USES).write_text(json.dumps(listed), encoding="utf-8")
+    return msgspec.json.encode(card).decode()
+
+
+def _derive(files: list[Path], directory: Path) -> str:
+    from meshinfer.engine.gguf_model import derive_files  # noqa: PLC0415 - loads tokenizers
+    from meshinfer.text.gguf.templates import TemplateNote  # noqa: PLC0415
+
+    hide_gpus()  # llama.cpp may be loaded to check the model, which needs no GPU.
+    extra, weight_bytes, notes = derive_files(files, directory)
+    on_template = [note for note in notes if isinstance(note, TemplateNote)]
+    return json.dumps({"extra": extra, "weight_bytes": weight_bytes, "notes": notes, "template_notes": on_template})
+
+
+def _check(directory: Path) -> str:
+    find_engine().check(directory)
+    return json.dumps({"runs": True})
+
+
+def _template(file: Path) -> str:
+    from meshinfer.text.templates.chat_template import ChatTemplate  # noqa: PLC0415 - loads Jinja
+
+    try:
+        ChatTemplate(file.read_text(encoding="utf-8"), {}, datetime.now)
+    except (MeshinferError, UnicodeDecodeError) as error:
+        raise BadInput(error.what if isinstance(error, MeshinferError) else "it is not text") from error
+    return json.dumps({"compiles": True})
+
+
+def _tokenizer(directory: Path) -> str:
+    # Keep transformers from querying the hub: all the files that it needs are in the directory.
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    from meshinfer.engine.mlx.loading.slow_tokenizer import build_tokenizer  # noqa: PLC0415 - takes seconds
+
+    build_tokenizer(directory)
+    return json.dumps({"built": True})
+
+
+def _params(directory: Path) -> str:
+    prepare_process(only_models=True)
+    from meshinfer.engine.mlx.vlm.consolidated import write_small_files  # noqa: PLC0415 - after prepare_process
+
+    write_small_files(directory)
+    return json.dumps({"built": True})
+
+
+def _accelerator() -> str:
+    platform: Platform = prepare_process(build=True, only_models=True)
+    return json.dumps(
+        {
+            "computes_float32": platform.computes_float32,
+            "accelerator": platform.accelerator,
+            "device_memory_bytes": platform.device_memory_bytes or None,
+            "blas": platform.blas,
+            "keeps_weights": platform.keeps_weights,
+            "kernels": str(platform.kernels.path or ""),
+            "slow_because": platform.kernels.slow_because,
+        }
+    )
+
+
+def _devices(*, only_cpu: bool) -> str:
+    choose_gpus(only_cpu=only_cpu)
+    from meshinfer.engine.llama.machine.devices import find_devices  # noqa: PLC0415 - needs the extra
+    from meshinfer.engine.llama.machine.trial import try_device  # noqa: PLC0415
+
+    found = find_devices()
+    with suppress(OSError):  # Skip the trial if its test models cannot be written, as on a full disk.
+        try_device(CPU_DEVICE)
+    return msgspec.json.encode(found).decode()
+
+
+def _trial(device_id: str) -> str:
+    choose_gpus(only_cpu=False)
+    from meshinfer.engine.llama.machine.trial import try_device  # noqa: PLC0415 - needs the extra
+
+    try_device(device_id)
+    return json.dumps({"works": True})
+
+
+def _layers(directory: Path, *, is_reference: bool) -> str:
+    from meshinfer.engine.layer_check import compare_with_reference, write_reference  # noqa: PLC0415 - loads NumPy
+
+    order = msgspec.json.decode((directory / ORDER_FILE).read_bytes(), type=CheckOrder)
+    if order.engine == LLAMA_ENGINE:
+        choose_gpus(only_cpu=is_reference or order.device_id == CPU_DEVICE)
+        from meshinfer.engine.llama.machine.checked_model import LlamaCheckedModel  # noqa: PLC0415 - needs the extra
+
+        model = LlamaCheckedModel(order, is_reference=is_reference)
+    else:
+        if is_reference:
+            choose_reference(without_kernels=order.device_id == CPU_DEVICE)
+        platform = prepare_process(only_models=True)
+        from meshinfer.engine.mlx.machine.checked_model import MlxCheckedModel  # noqa: PLC0415 - after prepare_process
+
+        model = MlxCheckedModel(order, platform)
+    while not (is_reference or (directory / START_FILE).exists()):
+        if not directory.exists():
+            raise BadInput("the check was abandoned")
+        pause(0.05)
+    (write_reference if is_reference else compare_with_reference)(model, order, directory)
+    return json.dumps({"checked": True})
+
+
+def _reference(directory: Path, question: Path) -> str:
+    platform = prepare_process(only_models=True)
+    from meshinfer.engine.mlx.reference import answer_reference  # noqa: PLC0415 - after prepare_process
+
+    return json.dumps(answer_reference(directory, json.loads(question.read_bytes()), platform))
+
+
+def _buffers() -> str:
+    platform = prepare_process(only_models=True)
+    from meshinfer.engine.mlx.machine.buffer_trial import compare_buffer_limits  # noqa: PLC0415 - after prepare_process
+
+    return json.dumps(compare_buffer_limits(on_cpu=platform.is_cpu))
+
+
+def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: str, disk: Path | None) -> str:
+    # Lower the probe's priority so that other programs get the CPU first. This has no effect where Linux gives each
+    # process session an equal CPU share. The session's own priority is left alone, because the probe would then starve
+    # on a machine that is never idle. It cannot delay runners, since it is killed when one has work.
+    lower_priority(10)
+    named = [kind for kind in kinds.split(",") if kind]
+    given = [LayerShape.parse(shape) for shape in shapes.split(",") if shape] or [LayerShape()] * len(named)
+    if len(given) != len(named):
+        raise BadInput(f"{len(given)} shapes for {len(named)} kinds", expected="one for each, or none")
+    began = time.monotonic()
+    disk_rates = (mapped_read_rate(disk), parallel_read_rate(disk)) if disk else (0.0, 0.0)
+    if disk and not named and not memory_bytes:
+        return msgspec.json.encode(SpeedReport((), None, time.monotonic() - began, *disk_rates)).decode()
+    if device == CPU_DEVICE:
+        hide_gpus()
+    elif device:
+        use_cuda()
+    engine = find_engine(LLAMA_ENGINE if device else DEFAULT_ENGINE)
+    engine.prepare()
+    measure = engine.measure
+    if device:
+        from meshinfer.engine.llama.machine import speed  # noqa: PLC0415 - needs the extra
+
+        measure = partial(speed.measure, device_id=device)
+    # Wait for the CPU load to drop, because a newly started agent is also starting its spare runner.
+    wait_for_calm(seconds)
+    if device == CPU_DEVICE:
+        _tune_threads()
+    began = time.monotonic()
+    with watching_others() as shares:
+        measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
+    peak, usual = probe_loads(shares, usable_cores())
+    # Record how much load from other programs the measured speeds include. That is none if a single thread was timed by
+    # its CPU time.
+    included = 0.0 if thread_count() == 1 and cpu_timer() is time.process_time else usual
+    measured = tuple(replace(each, peak_load=peak, included_load=included) for each in measured)
+    return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, *disk_rates)).decode()
+
+
+def _tune_threads() -> None:
+    """Tune llama.cpp's thread counts if due. If other programs interfere, the next speed probe tries again."""
+    from meshinfer.engine.llama.machine import tuning  # noqa: PLC0415 - needs the extra
+
+    if tuning.are_threads_due():
+        with watching_others() as shares:
+            counts = tuning.measure_threads()
+        if not probe_loads(shares, usable_cores())[0]:
+            tuning.remember_threads(counts)

@@ -1,1 +1,0 @@
-"""The agent's side of the prefix cache: replicas and block transfers. Start with `exchange.py`."""

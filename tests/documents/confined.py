@@ -1,5 +1,0 @@
-"""Reads documents as the agent does, so that tests of the formats also show that confinement breaks none."""
-
-from meshinfer.documents.process import DocumentProcess
-
-read = DocumentProcess().read

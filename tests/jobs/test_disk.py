@@ -1,0 +1,327 @@
+"""The file of files and batches loses nothing and keeps nothing deleted: with failures, crashes, damage and a full disk."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sqlite3
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from meshinfer.base.errors import NoRoom, PeerLost, Refused
+from meshinfer.base.ids import SessionId
+from meshinfer.jobs import database
+from meshinfer.jobs.disk import DiskStore
+from meshinfer.jobs.journal import value_of
+from meshinfer.jobs.storage import DiskCopyStorage
+from meshinfer.jobs.store import RequestCopy
+from meshinfer.wire.detached import JournalVersion, RequestHeader
+
+PAGE = 4096
+Contents = dict[str, bytes]
+
+
+@dataclass
+class FaultyDisk:
+    """Stands between the store and a build of SQLite that overwrites nothing by default."""
+
+    before_statement: Callable[[], None] = lambda: None
+    is_full: bool = False
+    """Whether no file can grow, including a rollback journal."""
+
+
+@pytest.fixture(autouse=True)
+def disk(monkeypatch: pytest.MonkeyPatch) -> FaultyDisk:
+    faults, connect = FaultyDisk(), sqlite3.connect
+
+    class Connection(sqlite3.Connection):
+        def execute(self, *arguments: Any) -> sqlite3.Cursor:
+            faults.before_statement()
+            if faults.is_full and arguments[0] == "BEGIN IMMEDIATE":
+                pages = super().execute("PRAGMA page_count").fetchone()[0]
+                super().execute(f"PRAGMA max_page_count = {max(1, pages)}")
+                if super().execute("PRAGMA journal_mode").fetchone() != (b"memory",):
+                    raise sqlite3.OperationalError("database or disk is full")
+            return super().execute(*arguments)
+
+        def executemany(self, *arguments: Any) -> sqlite3.Cursor:
+            faults.before_statement()
+            return super().executemany(*arguments)
+
+    def connect_faulty(*arguments: Any, **options: Any) -> sqlite3.Connection:
+        connection = connect(*arguments, **options, factory=Connection)
+        with suppress(sqlite3.Error, UnicodeDecodeError):  # with a small cache, a transaction writes before its commit
+            connection.executescript("PRAGMA secure_delete = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = 2")
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_faulty)
+    monkeypatch.setattr("os.fsync", lambda _: None)
+    return faults
+
+
+@dataclass
+class StoredHome:
+    """A `DiskCopyStorage` without an agent."""
+
+    home: Path
+    warnings: list[str] = field(default_factory=list[str])
+
+    def __post_init__(self) -> None:
+        async def in_thread(function: Callable[[], Any]) -> Any:
+            return function()
+
+        node = SimpleNamespace(
+            settings=SimpleNamespace(home=self.home),
+            mesh_ids=lambda: ("mesh",),
+            in_thread=in_thread,
+            mesh=SimpleNamespace(warn=lambda _topic, text: self.warnings.append(text)),
+        )
+        self.storage = DiskCopyStorage(cast("Any", node))
+        self.store = cast("DiskStore", self.storage.store)
+        self.storage.on_loss = self._lose
+
+    def _lose(self, digests: set[bytes]) -> list[str]:
+        lost = [each.request_id for each in self.store if not digests.isdisjoint(each.journal.parts)]
+        self.delete(*lost)
+        return lost
+
+    def add(self, name: str, *, is_ended: bool = True) -> RequestCopy:
+        header, journal = RequestHeader(SessionId(name), "file", "", "", 3600), self.store.new_journal("")
+        self.store.add(copy := RequestCopy(header, JournalVersion(1, cast("Any", "node")), journal, 0, is_origin=True))
+        journal.put("content", [value_of(content_of(name))], is_kept=is_ended)
+        journal.add_event(f"<head of {name}>".encode() * (400 if name.endswith("7") else 1))
+        if is_ended:
+            journal.end("complete")
+        return copy
+
+    def delete(self, *names: str) -> None:
+        for copy in filter(None, map(self.store.get, names)):
+            self.store.remove(copy)
+
+    async def contents(self) -> Contents:
+        found = Contents()
+        for copy in self.store:
+            with suppress(PeerLost):
+                parts = [part for values in copy.journal.values.values() for value in values for part in value]
+                found[copy.request_id] = b"".join(await self.storage.data_of(parts))
+        return found
+
+    def has_bytes_of(self, name: str) -> bool:
+        return any(f" {name}>".encode() in path.read_bytes() for path in self.home.rglob("*.*") if path.is_file())
+
+
+def content_of(name: str) -> bytes:
+    return f"<text of {name}>".encode() * (
+        5000 if name.startswith("large") else random.Random(name).choice((3, 20, 90))
+    )
+
+
+async def history(stored: StoredHome) -> AsyncIterator[None]:
+    """Each kind of change, with a pause at which it is to be saved."""
+    stored.add("large file")
+    stored.add("small file")
+    yield
+    batch = stored.add("batch", is_ended=False).journal
+    yield
+    batch.put("results", [value_of(content_of("output")), value_of(content_of("errors"))], is_kept=True)
+    batch.add_event(b"progress")
+    stored.delete("large file")
+    yield
+    batch.end("complete")
+    yield
+    batch.erase(0)
+    yield
+    stored.store.database.is_outdated = True
+    yield
+    stored.delete("small file", "batch")
+    yield
+
+
+async def test_a_crash_at_each_write_leaves_whole_copies_of_before_or_after_it(tmp_path: Path, disk: FaultyDisk):
+    stored, before, numbers = StoredHome(tmp_path / "home"), Contents(), count()
+    async for _ in history(stored):
+        crashes: list[Path] = []
+        disk.before_statement = lambda: crashes.append(shutil.copytree(stored.home, tmp_path / str(next(numbers))))  # noqa: B023
+        await stored.storage.save()
+        disk.before_statement = lambda: None
+        after = await stored.contents()
+        for home in crashes:
+            restarted = StoredHome(home)
+            assert await restarted.contents() in (before, after)
+            assert (restarted.store.lost, restarted.store.database.is_damaged) == ([], False)
+        assert await StoredHome(stored.home).contents() == (before := after)
+
+
+async def test_a_failure_at_each_write_is_made_up_by_the_next(tmp_path: Path, disk: FaultyDisk):
+    for failing in count():
+        stored, numbers = StoredHome(tmp_path / str(failing)), count()
+
+        def fail_once() -> None:
+            if next(numbers) == failing:  # noqa: B023
+                raise sqlite3.OperationalError("disk I/O error")
+
+        async for _ in history(stored):
+            disk.before_statement = fail_once
+            with suppress(NoRoom):
+                await stored.storage.save()
+            disk.before_statement = lambda: None
+            if stored.storage.failure:
+                assert not StoredHome(stored.home).store.lost
+                await stored.storage.save()
+                assert await StoredHome(stored.home).contents() == await stored.contents()
+        assert not any(map(stored.has_bytes_of, ("large file", "batch", "output", "errors")))
+        if next(numbers) <= failing:
+            break
+
+
+def pages_by_kind(data: bytes) -> dict[tuple[int, int], list[int]]:
+    """The pages after the first pointer map, by their type in it, and by their first byte."""
+    kinds: dict[tuple[int, int], list[int]] = {}
+    for index in range(2, len(data) // PAGE):
+        kinds.setdefault((data[PAGE + 5 * (index - 2)], data[index * PAGE]), []).append(index)
+    return kinds
+
+
+@pytest.mark.parametrize("is_checked_at_start", [True, False])
+async def test_damage_in_each_kind_of_page_costs_only_its_rows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_checked_at_start: bool
+):
+    monkeypatch.setattr(database, "_CHECKED_BYTES", 2**30 * is_checked_at_start)
+    stored, names = StoredHome(tmp_path / "home"), ["large", *(f"file {each:027}" for each in range(120))]
+    for name in (*names, "large secret", "secret"):
+        stored.add(name)
+    await stored.storage.save()
+    stored.delete("large secret", "secret")
+    await stored.storage.save()
+    data = stored.store.database.path.read_bytes()
+    kinds = pages_by_kind(data)
+    assert {first for _, first in kinds} == {0, 2, 5, 10, 13}
+    has_rows = {index for (_, first), each in kinds.items() if first in (0, 13) for index in each}
+    rng, indexes = random.Random(1), (0, 1, *(index for each in kinds.values() for index in each[:2]))
+    cases = [(index, rng.choice((bytes(PAGE), rng.randbytes(PAGE))), data[(index + 1) * PAGE :]) for index in indexes]
+    for index, page, rest in (*cases, (len(data) // PAGE - 1, b"", b"")):
+        stored.store.database.path.write_bytes(data[: index * PAGE] + page + rest)
+        damaged = StoredHome(stored.home)
+        found = await damaged.contents()
+        assert found == {name: content_of(name) for name in found.keys() & names}
+        assert len(found) >= len(names) - 60 * (index in has_rows), index
+        assert len(found) == len(names) or damaged.store.lost or damaged.warnings
+        damaged.delete(first := next(name for name in found if name != "large"))
+        await damaged.storage.save()
+        del found[first]
+        assert await StoredHome(stored.home).contents() == found
+        assert not damaged.has_bytes_of(first)
+
+
+async def test_rows_on_free_pages_are_not_salvaged(tmp_path: Path):
+    stored = StoredHome(tmp_path)
+    for name in ("kept", *(f"file {each}" for each in range(100))):
+        stored.add(name)
+    await stored.storage.save()
+    with closing(sqlite3.connect(stored.store.database.path)) as file:
+        file.executescript(
+            "PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE old AS SELECT * FROM requests WHERE id != 'kept';"
+            "DELETE FROM requests WHERE id != 'kept'; DROP TABLE old"
+        )
+    assert stored.store.database.scan().states.keys() == {"kept"}
+
+
+async def test_a_running_batch_goes_on_before_its_damaged_result(tmp_path: Path):
+    stored = StoredHome(tmp_path)
+    batch = stored.add("batch", is_ended=False).journal
+    for name in ("first", "second"):
+        batch.put(name, [value_of(content_of(name))], is_kept=True)
+        batch.add_event(b"progress")
+    await stored.storage.save()
+    path = stored.store.database.path
+    path.write_bytes(path.read_bytes().replace(b"of second", b"of sekond"))
+    await StoredHome(tmp_path).storage.save()
+    assert await StoredHome(tmp_path).contents() == {"batch": content_of("batch") + content_of("first")}
+
+
+async def test_rows_that_sqlite_has_moved_leave_no_bytes(tmp_path: Path):
+    """With this seed, `secure_delete` alone leaves six deleted rows in SQLite 3.40."""
+    stored, rng, names = StoredHome(tmp_path), random.Random(4), [f"file {each}" for each in range(300)]
+    for name in names:
+        stored.add(name)
+    await stored.storage.save()
+    rng.shuffle(names)
+    while len(names) > 20:
+        gone, names = names[:20], names[20:]
+        stored.delete(*gone)
+        await stored.storage.save()
+        assert not any(map(stored.has_bytes_of, gone))
+    assert await StoredHome(tmp_path).contents() == {name: content_of(name) for name in names}
+
+
+async def test_a_full_disk_still_deletes_but_keeps_what_saved_journals_need(tmp_path: Path, disk: FaultyDisk):
+    stored = StoredHome(tmp_path)
+    stored.add("file")
+    batch = stored.add("batch", is_ended=False).journal
+    await stored.storage.save()
+    disk.is_full = True
+    batch.put("results", [value_of(content_of("large result"))], is_kept=True)
+    batch.end("complete")
+    stored.delete("file")
+    await stored.storage.save_deletions()
+    assert stored.storage.failure
+    assert not stored.has_bytes_of("file")
+    assert await StoredHome(tmp_path).contents() == {"batch": content_of("batch")}
+
+
+async def test_a_damaged_file_is_served_and_removed_on_a_full_disk(tmp_path: Path, disk: FaultyDisk):
+    stored = StoredHome(tmp_path)
+    stored.add("large file")
+    await stored.storage.save()
+    path = stored.store.database.path
+    path.write_bytes(bytes(PAGE) + path.read_bytes()[PAGE:])
+    disk.is_full, stored = True, StoredHome(tmp_path)
+    with pytest.raises(NoRoom):
+        await stored.storage.save()
+    assert await stored.contents() == {"large file": content_of("large file")}
+    stored.delete("large file")
+    await stored.storage.save()
+    assert not list(path.parent.glob("batches.*"))
+
+
+async def test_a_file_that_was_cut_to_nothing_counts_as_damaged(tmp_path: Path):
+    stored = StoredHome(tmp_path)
+    stored.add("small file")
+    await stored.storage.save()
+    stored.store.database.path.write_bytes(b"")
+    assert StoredHome(tmp_path).store.database.is_damaged
+
+
+async def test_the_file_of_a_later_release_stays_untouched(tmp_path: Path):
+    stored = StoredHome(tmp_path)
+    stored.add("file")
+    await stored.storage.save()
+    with closing(sqlite3.connect(path := stored.store.database.path)) as file:
+        file.execute("PRAGMA user_version = 3")
+    data, stored = path.read_bytes(), StoredHome(tmp_path)
+    await stored.storage.save()
+    with pytest.raises(Refused, match="later release"):
+        stored.storage.require_storing()
+    assert path.read_bytes() == data
+
+
+@pytest.mark.parametrize("last_mesh", ["mesh", "another"])
+async def test_the_file_of_0_8_0_belongs_to_the_mesh_in_which_it_last_ran(tmp_path: Path, last_mesh: str):
+    shutil.copytree(Path(__file__).parents[1] / "releases/data/0.8.0/home/batches", tmp_path / "batches")
+    for mesh_id in (last_mesh, "mesh"):
+        (tmp_path / "client-keys-mesh").write_text(mesh_id, encoding="ascii")
+        stored = StoredHome(tmp_path)
+        await stored.storage.save()
+        assert not stored.store.lost
+        assert (bool(await stored.contents()), bool(stored.store.set_aside)) == (
+            last_mesh == "mesh",
+            last_mesh != "mesh",
+        )
+    assert not StoredHome(tmp_path).store.database.is_outdated
