@@ -93,7 +93,7 @@ void QuantisedInputs::multiply(const Weights& all, int row, float* out, int64_t 
 
   // While a panel is multiplied, as many later bytes are prefetched. Each stage takes a share, roughly by its time.
   const bool has_one_stream = Prefetch::PREFERS_ONE_STREAM && !interleaves && !unpacks && tiles == 1;
-  const int64_t size = PANEL_ROWS * w.pitch, lead = has_one_stream ? 6'000 : 20'000;
+  const int64_t size = PANEL_ROWS * w.pitch, lead = has_one_stream ? 12'000 : 20'000;
   const int64_t distance = (interleaves ? size : pass == sections_ ? 0 : packed_bytes(pass)) + lead;
   Prefetch ahead{(uint64_t)(all.values + row * w.pitch + distance) << Prefetch::FRACTION_BITS, 0, has_one_stream};
   const float times[] = {interleaves * 3.0f, !unpacks ? 0 : type.direct.back() ? 3.0f : 8.0f, planes_ + (unpacks ? 1 : 2.0f * tiles)};
