@@ -15,6 +15,7 @@ from meshinfer.agent.stored_models.deletions import ModelDeletions
 from meshinfer.agent.stored_models.following import FollowedModels
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import Deleted, MemberEntry, MeshRoster, ModelEntry, RunnerEntry
+from meshinfer.api.batch_needs import BatchNeeds
 from meshinfer.base.errors import NoRoom, Refused, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.base.shared_work import SharedWork
@@ -45,7 +46,7 @@ from meshinfer.wire.requests import GenerateRequest
 from meshinfer.wire.wifi import WifiReport
 
 
-class ServingBackend:
+class AgentBackend:
     """Implements `api.backend.Backend`."""
 
     def __init__(
@@ -84,6 +85,7 @@ class ServingBackend:
         self.roster, self._check_wifi = roster, check_wifi
         self.cache, self.pausing = services.cache, services.pausing
         self.detached, self.batches = services.detached, services.batches
+        self.batch_needs = BatchNeeds()
 
     @property
     def node_id(self) -> NodeId:

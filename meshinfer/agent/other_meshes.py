@@ -21,7 +21,7 @@ from meshinfer.models.hidden_copies import hide_copies, reveal_copies
 from meshinfer.models.store import ModelStore
 from meshinfer.node.records.files import last_mesh_id, leave_records, store_mesh_id
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement import chosen_placements, last_placements, remembered_loads
+from meshinfer.placement import remembered_loads, remembered_placements
 from meshinfer.prefix_cache import privacy
 from meshinfer.system.files import move, read_file, remove, remove_tree, write_atomically
 from meshinfer.system.privacy import make_private_directory
@@ -32,7 +32,9 @@ DIRECTORY = "other-meshes"
 _TOMBSTONES = "deleted-responses.json", "deleted-batches.json"
 _FILES = (
     *_TOMBSTONES,
-    *(each.FILE_NAME for each in (privacy, chosen_placements, last_placements, remembered_loads, waiting)),
+    remembered_placements.CHOSEN_FILE,
+    remembered_placements.LAST_FILE,
+    *(each.FILE_NAME for each in (privacy, remembered_loads, waiting)),
 )
 
 _Restore = Callable[[Path], Awaitable[None]]

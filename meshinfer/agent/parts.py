@@ -13,7 +13,7 @@ from functools import partial
 
 import trio
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.agent.card import announce_models, first_card
 from meshinfer.agent.services import Services
 from meshinfer.agent.stored_models.deletions import ModelDeletions
@@ -291,7 +291,7 @@ class AgentParts:
             services, store, self.deletions, self._announce_models, self.network.own_card.changing_models
         )
         self.spares = SpareLayers(this_node, services.planner.node_waits.absences, files.free_layers)
-        self.backend = ServingBackend(
+        self.backend = AgentBackend(
             services,
             text_directory=files.text_directory,
             members=network.members,

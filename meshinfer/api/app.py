@@ -56,8 +56,11 @@ from meshinfer.api.security.sign_in import CookieSigners, SignInApi
 from meshinfer.api.spec.openapi import DescribingApi
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.config import Settings
+from meshinfer.extras.batches.api.files import UploadedFiles
 from meshinfer.extras.batches.api.routes import BatchesApi
 from meshinfer.extras.batches.api.worker import BatchWorker
+from meshinfer.extras.documents.api.reader import DocumentReader
+from meshinfer.extras.documents.api.routes import DocumentsApi
 from meshinfer.system.network import sockets
 from meshinfer.text.library import TextLibrary
 from meshinfer.transport.addresses import WILDCARDS
@@ -123,8 +126,11 @@ def make_app(
     tokens = FailoverTokens(backend.registry, mesh_key)
     budget = RequestBudget(settings.api_body_limit_bytes)
     polled = [*HealthApi(backend, metrics).routes(), *FailoverApi(backend, tokens).routes()]
+    files = UploadedFiles(backend.batches)
+    documents = DocumentReader(files.named_content, files.name_and_size)
     routes = [
-        *InferenceApi(backend, settings, metrics, recent, library or TextLibrary(), budget).routes(),
+        *InferenceApi(backend, settings, metrics, recent, library or TextLibrary(), budget, documents).routes(),
+        *DocumentsApi(documents).routes(),
         *BatchesApi(backend, backend.batches).routes(),
         *StoredApi(backend).routes(),
         *ModelsApi(backend, int(time.time())).routes(),
@@ -157,7 +163,9 @@ def make_app(
         Exception: _handle_bug,
     }
     inner = Starlette(routes=routes, exception_handlers=handlers)
-    backend.batches.use(BatchWorker(backend, backend.batches, inner, recent))
+    worker = BatchWorker(backend, backend.batches, inner, recent)
+    backend.batches.use(worker)
+    backend.batch_needs.find = worker.batches_with
     guarded = Paths(_Counted(inner, routes, metrics))
     return Guard(guarded, settings, partial(secrets.token_hex, 16), backend.registry, signers, tokens, backend.node_id)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Protocol
 
 from meshinfer.api.admin.recent_warnings import Warned
+from meshinfer.api.batch_needs import BatchNeeds
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
 from meshinfer.jobs.requests import DetachedRequests
@@ -247,6 +248,9 @@ class Backend(Protocol):
     def batches(self) -> DetachedRequests:
         """Files and batches."""
         ...
+
+    @property
+    def batch_needs(self) -> BatchNeeds: ...
 
     @property
     def cache(self) -> MeshCaches: ...

@@ -1,9 +1,8 @@
 """Runs one request from `GenerationInput` to the last token, independent of protocol and HTTP.
 
-`Generation.run` shows the steps: read the images, prepare the sessions (`preparation`), and run one session per completion,
-a few at a time. It reports events to an unbuffered channel, so a client that reads
-slowly slows down only its own sessions. Errors are reported instead of raised, so that they can be encoded in the
-client's protocol.
+`Generation.run` shows the steps: read the `attachments`, prepare the sessions (`preparation`), and run one session per
+completion, a few at a time. It reports events to an unbuffered channel, so a client that reads slowly slows down only
+its own sessions. Errors are reported instead of raised, so that they can be encoded in the client's protocol.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import logging
 import math
 import secrets
 import sys
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable
 from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import replace
 from typing import Final
@@ -20,8 +19,9 @@ from typing import Final
 import trio
 
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.recent_requests import RecentRequests, RequestProgress
+from meshinfer.api.admin.recent_requests import RequestProgress
 from meshinfer.api.admin.unloading import unload_everywhere
+from meshinfer.api.attachments import AttachmentReaders, Attachments
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import (
     AnswerEnd,
@@ -33,30 +33,23 @@ from meshinfer.api.dialect import (
     Usage,
     until_broken_call,
 )
-from meshinfer.api.errors import ContextExceeded, UnsupportedParameter, meshinfer_error_in
+from meshinfer.api.errors import ContextExceeded, meshinfer_error_in
 from meshinfer.api.http.budget import TOKEN_BYTES
-from meshinfer.api.images.parts import left_out, question_parts, sources_in, without_images, without_unreadable
-from meshinfer.api.images.reader import ImageReader
+from meshinfer.api.images.parts import left_out
 from meshinfer.api.obstacles import BatchObstacles
-from meshinfer.api.parameters.priority import MOST_INTERACTIVE
 from meshinfer.api.parameters.structured_output import OutputCheck
 from meshinfer.api.parameters.thinking_budget import within_budget
-from meshinfer.api.preparation import Preparation, PreparedSessions, RequestContext, prompt_param, workload_of
+from meshinfer.api.preparation import Preparation, PreparedSessions, RequestContext, prompt_param
 from meshinfer.api.prompting.prompts import LaidOutImages, Prompt
-from meshinfer.api.security.client_keys import require_share
-from meshinfer.base.errors import DeadlineExceeded, MeshinferError, MissingExtra, NoRoom, ProtocolError, QueueFull
+from meshinfer.base.errors import DeadlineExceeded, MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId, handle_of, session_id_for
 from meshinfer.config import Settings
-from meshinfer.extras.documents.api.reader import DocumentReader, DocumentRequest, documents_in
 from meshinfer.failover.absences import NodeAway
-from meshinfer.planning.capacity.pool_sizes import context_limit
-from meshinfer.planning.model_card import ModelCard
 from meshinfer.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
-from meshinfer.wire.images import Image
-from meshinfer.wire.records import DraftCounts, Sampling, priority_class
+from meshinfer.wire.records import DraftCounts, Sampling
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, GenerateRequest, Waiting
 
 log = logging.getLogger(__name__)
@@ -74,11 +67,6 @@ FROM_DISK = "this model runs from disk, more slowly, because a laptop is away"
 """The generic warning for a response generated from disk, used if the model has no current `Interruption`."""
 _MOST_WARNINGS = 8
 """Maximum number of warnings in a response. More would not fit into an HTTP header."""
-_QUEUE_PER_KEPT_SESSION = 32
-"""Sets how much of a key's share of the queue is reserved for each more urgent priority class.
-
-The number of reserved sessions is the queue limit divided by this value: two per class with the default limit.
-"""
 _SCORES_PER_PIECE = 128
 """Number of prompt log-probabilities sent in one stream event.
 
@@ -102,11 +90,10 @@ class Generation:
         library: TextLibrary,
         settings: Settings,
         metrics: Metrics,
+        readers: AttachmentReaders,
         random_bits: Callable[[int], int] = secrets.randbits,
-        images: ImageReader | None = None,
         client_key_id: str = "",
         context: RequestContext | None = None,
-        documents: DocumentReader | None = None,
     ) -> None:
         """Create the generation. `request_id` has 32 hex digits."""
         self.request = replace(request, truncates=True) if request.may_truncate and settings.truncate_chats else request
@@ -122,8 +109,7 @@ class Generation:
         self._backend, self._library, self._metrics = backend, library, metrics
         self._settings = settings
         self._random_bits = random_bits
-        self._images = images or ImageReader()
-        self._documents = documents or DocumentReader()
+        self._readers = readers
         self._prompt_tokens = 0
         self._completion_tokens = 0
         self._cached_tokens = 0
@@ -205,88 +191,19 @@ class Generation:
                 nursery.start_soon(run_and_release, index)
 
     async def _prepared(self, report: trio.MemorySendChannel[GenerationEvent]) -> PreparedSessions:
-        await self._read_documents()
-        images = await self._read_images(report)
+        attachments = self._attachments(report)
+        self.request, images = await attachments.with_images(await attachments.with_documents(self.request))
         with self._tokenising():
             return await self._prepare(images)
 
-    @property
-    def _is_tool_loop(self) -> bool:
-        """Whether tools have added to the conversation. An agent cannot remove their images, but can fetch them again."""
-        return any(each["role"] == "tool" for each in self.request.messages)
-
-    @property
-    def _may_omit(self) -> bool:
-        """Whether earlier images and documents may give way to later ones, at the limits for one request."""
-        return self._is_tool_loop or (self.request.truncates and not self.request.keeps_documents)
-
-    async def _read_documents(self) -> None:
-        if any(documents_in(self.request.messages)):
-            card = await self._backend.model_card(self.request.model_id)
-            context = self.context
-            asked = DocumentRequest(self.client_key_id, card.vision is not None, context.stores_cache, context.account)
-            asked = replace(asked, may_omit=self._may_omit)
-            messages = await self._documents.expand(self.request.messages, asked, self.warnings)
-            self.request = replace(self.request, messages=messages)
-
-    async def _read_images(self, report: trio.MemorySendChannel[GenerationEvent]) -> LaidOutImages:
-        """Decode the images and get their token layout from the vision encoder. This may wait for the model to load."""
-        sources = list(sources_in(self.request.messages))
-        if not sources:
-            return ()
-        card = await self._backend.model_card(self.request.model_id)
-        needed = [part.param for part in question_parts(self.request.messages)]
-        reason = f"{card.model_id} does not accept images"
-        if card.vision is not None:
-            read = await self._images.read(
-                sources, set(needed), self.warnings.append, self.context.account, may_omit=self._may_omit
-            )
-            self.request = replace(self.request, messages=without_unreadable(self.request.messages, map(bool, read)))
-            try:
-                return await self._lay_out(images, card, report) if (images := [*filter(None, read)]) else ()
-            except (NoRoom, MissingExtra) as error:
-                if needed or isinstance(error, NodeAway) or (isinstance(error, NoRoom) and not self._is_tool_loop):
-                    raise
-                reason = str(error)
-        elif needed:
-            raise UnsupportedParameter(
-                needed[0],
-                f"'{needed[0]}' is an image, and {reason}",
-                do="remove it, or choose a model with the capability `vision` (`meshinfer models list` lists them)",
-            )
-        self.warnings += (left_out(source.param, reason) for source in sources_in(self.request.messages))
-        self.request = replace(self.request, messages=without_images(self.request.messages))
-        return ()
-
-    async def _lay_out(
-        self, images: Sequence[Image], card: ModelCard, report: trio.MemorySendChannel[GenerationEvent]
-    ) -> LaidOutImages:
-        workload = workload_of(self.request, card, self._settings)
-        sizes = [(image.width, image.height) for image in images]
-        priority, key_id = self.context.priority, self.client_key_id
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._report_loading, card, report)
-            try:
-                layouts = await self._backend.image_layouts(card.model_id, workload, sizes, priority, key_id)
-            except MeshinferError as error:  # re-raised outside the nursery, to avoid an exception group
-                layouts = error
-            nursery.cancel_scope.cancel()
-        if isinstance(layouts, MeshinferError):
-            raise layouts
-        return list(zip(images, layouts, strict=True))
-
-    async def _report_loading(self, card: ModelCard, report: trio.MemorySendChannel[GenerationEvent]) -> None:
-        """Report the model's loading progress once a second, until it is ready."""
-        while True:
-            own = [one for one in self._backend.instances() if one.placement.model_id == card.model_id]
-            if any(one.state == "ready" for one in own):
-                return
-            done, left = max(
-                ((one.progress, one.seconds_left) for one in own if one.state == "loading"), default=(0.0, 0)
-            )
-            self.progress.note(loading := Waiting("loading", done, seconds_left=left))
+    def _attachments(self, report: trio.MemorySendChannel[GenerationEvent]) -> Attachments:
+        async def on_loading(loading: Waiting) -> None:
+            self.progress.note(loading)
             await report.send(loading)
-            await trio.sleep(1)
+
+        return Attachments(
+            self._readers, self._backend, self._settings, self.context, self.client_key_id, self.warnings, on_loading
+        )
 
     @contextmanager
     def _tokenising(self) -> Generator[None]:
@@ -509,65 +426,6 @@ class Generation:
         return tuple(cards[node_id].name if node_id in cards else node_id for node_id in node_ids)
 
 
-class InFlight:
-    """The running requests that have this node as their origin, by id, with a limit for their number."""
-
-    def __init__(self, limit: int, recent: RecentRequests | None = None) -> None:
-        self.limit = limit
-        self._recent = recent or RecentRequests()
-        self._by_id: dict[str, Generation] = {}
-        """The running requests, by request id."""
-
-    @property
-    def sessions(self) -> int:
-        return sum(generation.concurrent_sessions for generation in self._by_id.values())
-
-    def find(self, handle: str) -> Generation | None:
-        return next((each for request_id, each in self._by_id.items() if handle_of(request_id) == handle), None)
-
-    @contextmanager
-    def hold(self, request_id: str, generation: Generation, *, is_admitted: bool = False) -> Generator[None]:
-        """Register the request while it runs. With `is_admitted`, another node has begun it, and no limit applies.
-
-        Raises:
-            QueueFull: its sessions would exceed the limit, or its client key's share of the limit.
-        """
-        if not is_admitted:
-            self._require_room(generation)
-        self._by_id[request_id] = generation
-        try:
-            with self._recent.follow(generation.progress):
-                yield
-        finally:
-            del self._by_id[request_id]
-
-    def _require_room(self, generation: Generation) -> None:
-        key_id, wanted = generation.client_key_id, generation.concurrent_sessions
-        if key_id and generation.context.priority < 0:
-            marked = (
-                each for each in self._by_id.values() if each.client_key_id == key_id and each.context.priority < 0
-            )
-            if wanted + sum(each.concurrent_sessions for each in marked) > MOST_INTERACTIVE:
-                generation.context = replace(generation.context, priority=0)
-        own_class = priority_class(generation.context.priority)
-        ahead = [each for each in self._by_id.values() if priority_class(each.context.priority) <= own_class]
-        sessions = sum(each.concurrent_sessions for each in ahead)
-        if sessions + wanted > self.limit:
-            raise QueueFull(
-                f"this node has {sessions} running sessions and {wanted} more were requested",
-                expected=f"at most {self.limit} at once",
-                do="try again in a moment, or ask another node",
-            )
-        if key_id:
-            held = sum(each.concurrent_sessions for each in ahead if each.client_key_id == key_id)
-            require_share(held, wanted, self.limit - sessions)
-            # The key's less urgent sessions count too, or its share would depend on their order of arrival. Each class
-            # leaves some of the share to the more urgent ones, so a key's script cannot lock out its own chat.
-            held = sum(each.concurrent_sessions for each in self._by_id.values() if each.client_key_id == key_id)
-            kept = (own_class + 1) * (self.limit // _QUEUE_PER_KEPT_SESSION)
-            require_share(held, wanted, self.limit - held - 2 * kept)
-
-
 async def _send_echo(
     index: int, text: str, scores: tuple[Generated, ...], report: trio.MemorySendChannel[GenerationEvent]
 ) -> None:
@@ -581,8 +439,3 @@ def _end_of(answer: TextAnswer, last: Generated | Finished, *, has_broken_call: 
     if has_broken_call:
         return "malformed_call"
     return "tool_calls" if answer.calls else "stop"
-
-
-def usual_context(card: ModelCard, settings: Settings) -> int:
-    """Return the context length to reserve initially. The reservation later grows with the conversation."""
-    return min(settings.context_tokens, context_limit(card))

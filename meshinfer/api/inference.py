@@ -18,6 +18,7 @@ from meshinfer.api.admin.bench import adapt_bench
 from meshinfer.api.admin.metrics import Metrics
 from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
+from meshinfer.api.attachments import AttachmentReaders
 from meshinfer.api.backend import Backend
 from meshinfer.api.decisions.generation import DecisionGeneration
 from meshinfer.api.decisions.ollama import adapt_system_one
@@ -27,13 +28,15 @@ from meshinfer.api.detached.generation import DetachedGeneration
 from meshinfer.api.detached.routes import DetachedApi
 from meshinfer.api.detached.worker import DetachedWorker, RequestOrder
 from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
+from meshinfer.api.documents import Documents
 from meshinfer.api.embeddings.routes import EmbeddingsApi
-from meshinfer.api.generation import Generation, InFlight
+from meshinfer.api.generation import Generation
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.budget import RequestBudget, account_of
 from meshinfer.api.http.response import GenerationResponse
 from meshinfer.api.images.parts import attachments_in
 from meshinfer.api.images.reader import ImageReader
+from meshinfer.api.in_flight import InFlight
 from meshinfer.api.naming.model_lookup import import_if_needed, known_model, model_with_id, names_in, up_to_date
 from meshinfer.api.naming.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
@@ -51,9 +54,6 @@ from meshinfer.api.security.client_keys import client_key_id, needs_owner
 from meshinfer.base.errors import BadInput, NotFound
 from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.config import Settings
-from meshinfer.extras.batches.api.files import UploadedFiles
-from meshinfer.extras.documents.api.reader import DocumentReader
-from meshinfer.extras.documents.api.routes import DocumentsApi
 from meshinfer.models.catalogue import parse_model_name
 from meshinfer.prefix_cache.store import cache_directory
 from meshinfer.text.library import TextLibrary
@@ -80,7 +80,7 @@ ADAPTERS: Mapping[str, Adapter] = {
 
 
 class InferenceApi:
-    """The endpoints of `ADAPTERS`, detached requests, tokenization, embeddings, documents, and POST /v1/cancel/{id}."""
+    """The endpoints of `ADAPTERS`, detached requests, tokenization, embeddings, and POST /v1/cancel/{id}."""
 
     def __init__(
         self,
@@ -90,6 +90,7 @@ class InferenceApi:
         recent: RecentRequests,
         library: TextLibrary,
         budget: RequestBudget,
+        documents: Documents,
     ) -> None:
         """Create the endpoints. `recent` records the requests for `GET /events`."""
         self._backend, self._settings, self._metrics = backend, settings, metrics
@@ -98,9 +99,7 @@ class InferenceApi:
         self._requests = backend.detached
         self._responses = ResponsesApi(StoredResponses(self._requests))
         self._embeddings = EmbeddingsApi(backend, settings, metrics, recent, self._library)
-        self._images = ImageReader(fetches_urls=settings.fetch_image_urls)
-        files = UploadedFiles(backend.batches)
-        self._documents = DocumentReader(files.named_content, files.name_and_size)
+        self._readers = AttachmentReaders(ImageReader(fetches_urls=settings.fetch_image_urls), documents)
         dates = ConversationDates(cache_directory(settings.home) / "dates.json" if settings.disk_cache else None)
         self._shared_context = RequestContext(dates=dates)
         parts = {"backend": backend, "library": self._library, "settings": settings, "metrics": metrics}
@@ -108,7 +107,7 @@ class InferenceApi:
             self._responses,
             self._in_flight,
             self._shared_context,
-            partial(DetachedGeneration, **parts, images=self._images, documents=self._documents),
+            partial(DetachedGeneration, **parts, readers=self._readers),
             budget,
         )
         self._requests.use(self._worker)
@@ -121,8 +120,7 @@ class InferenceApi:
             *generating,
             *self._detached.routes(),
             *self._embeddings.routes(),
-            *TokenisingApi(self._backend, self._settings, self._library, self._documents).routes(),
-            *DocumentsApi(self._documents).routes(),
+            *TokenisingApi(self._backend, self._settings, self._library, self._readers.documents).routes(),
             Route("/v1/cancel/{request_id}", self._cancel, methods=["POST"]),
         ]
 
@@ -187,10 +185,9 @@ class InferenceApi:
                 self._library,
                 self._settings,
                 self._metrics,
-                images=self._images,
+                self._readers,
                 client_key_id=key_id,
                 context=context,
-                documents=self._documents,
             )
             generation.progress.route = request.url.path
             generation.progress.client = client_name(program)

@@ -1,4 +1,4 @@
-"""Gives the errors of a batch's requests a `reason` that says whether waiting can help. `job` acts on it."""
+"""Gives the errors of requests with a batch's priority a `reason` that says whether waiting can help."""
 
 from __future__ import annotations
 

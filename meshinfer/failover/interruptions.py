@@ -17,7 +17,7 @@ differ from what happens. If a step's countdown goes up, the report states why (
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 
 import trio
@@ -29,9 +29,9 @@ from meshinfer.failover.to_disk import DiskFailovers
 from meshinfer.failover.waiting import NodeWaits
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.moves.pool_growth import PoolGrowth
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.failover.failovers import conversation_tokens
+from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.interruptions import AbsentNode, Interruption
 
@@ -73,8 +73,15 @@ def counted_down(last: Interruption | None, report: Interruption) -> Interruptio
 class Interruptions:
     """Reports on the models that absent nodes have interrupted. `run` keeps the reports current and logs them."""
 
-    def __init__(self, this_node: ThisNode, waits: NodeWaits, disks: DiskFailovers, growth: PoolGrowth) -> None:
-        self._node, self._waits, self._disks, self._growth = this_node, waits, disks, growth
+    def __init__(
+        self,
+        this_node: ThisNode,
+        waits: NodeWaits,
+        disks: DiskFailovers,
+        present_context: Callable[[ModelId, ModelCard | None], Awaitable[int]],
+    ) -> None:
+        """Create the reports. `present_context` returns the longest conversation that needs no absent node."""
+        self._node, self._waits, self._disks, self._present_context = this_node, waits, disks, present_context
         self._outlooks: dict[ModelId, NodeAway] = {}
         """For each interrupted model, the `NodeAway` error that a request has received or would receive."""
         self._predicted: dict[ModelId, tuple[object, float]] = {}
@@ -215,7 +222,7 @@ class Interruptions:
         self._predicted[model_id] = state, now
         context_tokens = 0
         if card := await self._waits.card(model_id):  # there is no card if only absent nodes have the model
-            context_tokens = await self._growth.present_context(model_id, card)
+            context_tokens = await self._present_context(model_id, card)
             self._disk_tokens[model_id] = context_tokens if context_tokens < context_limit(card) else 0
         if not (interrupted := absences.interrupted(model_id)):
             return

@@ -18,12 +18,12 @@ from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.failover.absences import NodeAway
 from meshinfer.failover.next_placements import is_faster_to_go_back, loaded_ahead
+from meshinfer.failover.planner import FailoverPlanner
 from meshinfer.models.engine_crashes import is_start_crash
 from meshinfer.node.election import elect
 from meshinfer.node.instances import Instance
 from meshinfer.node.reachability import within_reach
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.planner_service import PlannerService
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import Placement
 
@@ -51,7 +51,7 @@ class Repairs:
     """Repairs broken instances for which this node is the elected planner; `run` starts the service."""
 
     def __init__(
-        self, this_node: ThisNode, planner: PlannerService, is_unloaded: Callable[[ModelId], bool] = lambda _: False
+        self, this_node: ThisNode, planner: FailoverPlanner, is_unloaded: Callable[[ModelId], bool] = lambda _: False
     ) -> None:
         self._this_node = this_node
         self._planner, self._is_unloaded = planner, is_unloaded
@@ -186,7 +186,7 @@ all."""
 class HandOvers:
     """Moves the seats of this node to other nodes before it leaves, so that their instances keep running."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
+    def __init__(self, this_node: ThisNode, planner: FailoverPlanner) -> None:
         self._this_node = this_node
         self._planner = planner
 

@@ -4,40 +4,32 @@
                                  `switch_delay`                  `STAY_SECONDS`
 
 Only a request triggers the switch to disk, so an idle model keeps its layers for the node's return. The move back to
-memory is planned here and timed by `moves.gate`. It happens even if the model is idle.
+memory is in `placement.moves.from_disk`.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
-from meshinfer.failover.absences import Absence, NodeAway
+from meshinfer.failover.absences import STAY_SECONDS, Absence, NodeAway
 from meshinfer.failover.losses import placed_model
-from meshinfer.failover.next_placements import NextPlacements, with_memory_of
+from meshinfer.failover.planner import FailoverPlanner
 from meshinfer.node.instances import Instance, keeping_order
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.moves.gate import MoveBackoff, MoveProposal
-from meshinfer.placement.planner_service import PlannerService
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP
-from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.devices.engines import free_for
 from meshinfer.planning.failover.disk_repair import DENSE, FITS_MEMORY, NO_FILES, DiskOutcome, DiskRepair
 from meshinfer.planning.failover.failovers import disk_pause, repair_from_disk
 from meshinfer.planning.failover.losses import PlacedModel
-from meshinfer.planning.failover.repair import uses_any
-from meshinfer.planning.model_card import ModelCard
-from meshinfer.planning.plan import Plan
-from meshinfer.planning.query import PlanQuery
-from meshinfer.planning.search.settling import Settling, move_seconds
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, Placement
+from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Place
 
 log = logging.getLogger(__name__)
@@ -62,13 +54,12 @@ class _Loss:
 
 
 class DiskFailovers:
-    """Decides when this node's requests fail over to disk. It also plans the moves back to memory."""
+    """Decides when this node's requests fail over to disk."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
+    def __init__(self, this_node: ThisNode, planner: FailoverPlanner) -> None:
         self._node, self._planner = this_node, planner
-        self._candidates = NextPlacements(this_node)
-        self.backoffs: Mapping[InstanceId, MoveBackoff] = {}
-        """Set by `VoluntaryMoves`."""
+        self.stay_seconds: Callable[[InstanceId], float] = lambda _: STAY_SECONDS
+        """How long a node must be back before an instance returns to it. `placement.moves` replaces this."""
         self._longest: dict[ModelId, tuple[object, int]] = {}
         """Caches `longest_tokens` for each model, as a pair of the search's inputs and its result."""
         self.why_not: dict[ModelId, str] = {}
@@ -206,7 +197,7 @@ class DiskFailovers:
         known = self._planner.node_waits.absences().interrupted(model_id) or list(present)
         if first := min(known, key=keeping_order, default=None):
             return first.instance_id, first.placement
-        return instance_id_for(model_id), self._planner.last_placements.of(model_id)
+        return instance_id_for(model_id), self._planner.last_placement(model_id)
 
     # --- the return -----------------------------------------------------------------------------
 
@@ -216,54 +207,5 @@ class DiskFailovers:
         The result is None if they already have, or if they include this node, which cannot time its own return.
         """
         arrived_at, now = self._planner.node_waits.absences().arrived_at, trio.current_time()
-        stay_seconds = self.backoffs.get(instance.instance_id, MoveBackoff()).stay_seconds
-        seconds = max(arrived_at.get(each, now) for each in nodes) + stay_seconds - now
+        seconds = max(arrived_at.get(each, now) for each in nodes) + self.stay_seconds(instance.instance_id) - now
         return seconds if seconds > 0 and self._node.node_id not in nodes else None
-
-    async def proposal(self, instance: Instance, steady: frozenset[NodeId]) -> MoveProposal | None:
-        """Plan the move of an instance from disk into the memory of the `steady` nodes. None if it does not fit."""
-        node, placement = self._node, instance.placement
-        assert placement.stands_in_for is not None
-        home = placement.stands_in_for
-        card = await self._planner.card_for(
-            Place(home.model_id, Workload(), Constraints()), replace(instance, placement=home)
-        )
-        everyone = with_memory_of(node.mesh.topology(), instance.instance_id)
-        among = everyone.without(everyone.by_id.keys() - steady)
-        tokens = max((report.cached_tokens for report in instance.reports if report and report.sessions), default=0)
-        if not (plans := await self._in_memory(placement, home, card, among, tokens)):
-            return None
-        seconds = move_seconds(placement, plans[0].placement, everyone, card, tokens)
-        return MoveProposal(plans, seconds, "it returns from the disk to memory")
-
-    async def _in_memory(
-        self, placement: Placement, home: Placement, card: ModelCard, among: Topology, tokens: int
-    ) -> list[Plan]:
-        """Plan the move from disk failover back into memory.
-
-        `home` is the placement before the failover. Its seats are reused if their KV pool can hold `tokens`. Otherwise,
-        search for any seats that can hold the current KV pool.
-        """
-        chunk_tokens = self._node.settings.prefill_chunk_tokens
-        workload = Workload(placement.context_tokens, placement.concurrency, draft=home.draft, images=placement.vision)
-        if among.by_id.keys() >= {*home.node_ids} and not uses_any(home, among.blocked):
-            same = replace(home, channel=DIRECT, draft=card.draft.model_id if card.draft else "")
-            same = grown(
-                replace(same, vision=home.vision or placement.vision),
-                placement.pool_tokens,
-                among.nodes,
-                card,
-                chunk_tokens,
-            )
-            # If none of `home`'s nodes was lost, a too small KV pool caused the switch to disk. So the pool must not
-            # shrink again.
-            least_tokens = placement.pool_tokens if {*home.node_ids} <= {*placement.node_ids} else tokens + 1
-            query = PlanQuery(among, card, workload, Constraints(), True, chunk_tokens)
-            if same.pool_tokens >= least_tokens and (plan := await self._node.in_thread(partial(checked, query, same))):
-                return [plan]
-        constraints = replace(Constraints.like(home), disk_experts="last" if home.allows_disk_experts else "")
-        preview = await self._candidates.preview(
-            among, card, workload, constraints, settling=Settling(home, leaves_room=True)
-        )
-        plans = (each for each in preview.plans if not uses_any(each.placement, among.blocked))
-        return [replace(each, placement=replace(each.placement, is_fixed=home.is_fixed)) for each in plans]

@@ -18,7 +18,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib import metadata
 
 import msgspec
 import trio
@@ -34,7 +33,7 @@ from meshinfer.machine.device_trials import DeviceTrials, TriedDevice, run_trial
 from meshinfer.machine.usable_memory import NEWS_SHARE, OUT_OF_MEMORY_SECONDS, children_bytes, offered_bytes
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
-from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE
+from meshinfer.models.formats.extras import LLAMA, installed_llama_build
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.native.gpu_backends import VULKAN_VARIABLE
@@ -124,14 +123,6 @@ def device_rules(settings: Settings, *, is_further: bool = False) -> DeviceRules
     )
 
 
-def installed_build() -> str:
-    """Identify the installed llama.cpp build by its file list with digests; "" if there is none. This call blocks."""
-    try:
-        return metadata.distribution(LLAMA_PACKAGE).read_text("RECORD") or LLAMA_PACKAGE
-    except (metadata.PackageNotFoundError, OSError):
-        return ""
-
-
 @dataclass(frozen=True, slots=True)
 class DevicePorts:
     """What `NodeDevices` needs from the agent and the machine."""
@@ -143,7 +134,7 @@ class DevicePorts:
     measure: Callable[[Device, str], Awaitable[None]]
     """Measures a device with the given llama.cpp build and publishes its speeds on the card, until cancelled."""
     ask: Callable[[bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices
-    build: Callable[[], str] = installed_build
+    build: Callable[[], str] = installed_llama_build
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
     """Returns the total RAM and the part available to runners. Like `rules` and `build`, it blocks."""
     trials: DeviceTrials | None = None

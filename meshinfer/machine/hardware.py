@@ -22,7 +22,6 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.config import Settings
 from meshinfer.machine.device_choice import DeviceRules
-from meshinfer.machine.device_faults import MLX_GPU, DeviceBlame, RunnerFault, uses_device
 from meshinfer.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.machine.disk_probe import DiskProbe
@@ -37,6 +36,7 @@ from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.node.this_node import ThisNode
+from meshinfer.seats.device_faults import MLX_GPU, DeviceBlame, RunnerFault, uses_device
 from meshinfer.seats.service import SeatService
 from meshinfer.system.async_processes import run_job
 from meshinfer.system.hardware import nvidia

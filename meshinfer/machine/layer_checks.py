@@ -26,13 +26,13 @@ from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.ticks import tick_seconds
 from meshinfer.base.units import GIB
-from meshinfer.machine.device_faults import MLX_GPU
 from meshinfer.machine.device_trials import TriedDevice
 from meshinfer.machine.layer_jobs import DeviceCheck, check_device
 from meshinfer.machine.model_verdicts import ModelVerdict, ModelVerdicts
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.this_node import ThisNode
 from meshinfer.prefix_cache.privacy import CacheReport
+from meshinfer.seats.device_faults import MLX_GPU
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.runners import SeatRunners
 from meshinfer.topology.card import MAX_MODEL_FAULTS, ModelFault

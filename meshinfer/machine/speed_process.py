@@ -21,7 +21,7 @@ from meshinfer.system.hardware.nvidia import CPU, DEVICE_VARIABLE
 from meshinfer.system.hardware.power import battery
 from meshinfer.system.processes import ChildOutput, last_line, reported_error
 from meshinfer.system.signals import exit_code_text
-from meshinfer.topology.card import CUDA_COMPILE_SECONDS
+from meshinfer.topology.compile_times import CUDA_COMPILE_SECONDS
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 

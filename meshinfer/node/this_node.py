@@ -35,9 +35,9 @@ from meshinfer.node.election import elect
 from meshinfer.node.instances import Instance, UnseenNodes
 from meshinfer.node.model_files.cards import ModelCards
 from meshinfer.node.model_files.hub_models import FoundOnHub, HubModels
+from meshinfer.node.runner import Runner
 from meshinfer.planning.model_card import ModelCard, with_draft
 from meshinfer.prefix_cache.store import BlockStore
-from meshinfer.seats.runner_process import Runner
 from meshinfer.system.hardware.power import Battery
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.card_changes import CardChanges, CardUpdate

@@ -1,7 +1,7 @@
 """Notices when a seat computes NaN or infinity from finite inputs.
 
 On a GPU that ends the runner before the values reach another stage, so the response continues on another device. On a CPU the
-model is at fault, and only its session fails. The agent learns of both (`machine.device_faults`).
+model is at fault, and only its session fails. The agent learns of both (`seats.device_faults`).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The limit is the shortest `--keep-alive` among the instance's nodes, unless the 
 pinned model stays loaded forever. The first stage's node stores the requested keep-alive, and other nodes query that
 node. `demand` polls the limit, and unloads the instance.
 
-A changed keep-alive is also stored as a replicated record (`load_records`). It thus reaches a first stage's node that
+A changed keep-alive is also stored as a replicated record (`remembered_loads`). It thus reaches a first stage's node that
 is absent at the time, or a node that takes over the first stage later.
 """
 
@@ -21,7 +21,7 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.eviction import SETTLE_SECONDS
-from meshinfer.placement.load_records import LoadRecords
+from meshinfer.placement.remembered_loads import LoadRecords
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import KEEP_LOADED, STAYS_LOADED, KeepLoaded
 

@@ -50,17 +50,16 @@ from meshinfer.node.instances import STRANGER_SECONDS, Instance, unknown_instanc
 from meshinfer.node.reachability import while_within_reach, within_reach
 from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.chosen_placements import ChosenPlacements
 from meshinfer.placement.eviction import Eviction, MemoryInUse
 from meshinfer.placement.extra_placing import ExtraPlacing
 from meshinfer.placement.fallback_steps import sparing_count, without_slow_asks
 from meshinfer.placement.instance_choice import Begun, InstanceChoice
 from meshinfer.placement.leasing import NEWS_SECONDS
-from meshinfer.placement.load_records import LoadRecords
 from meshinfer.placement.moves.pool_growth import PoolGrowth
 from meshinfer.placement.moves.slot_growth import SlotGrowth
 from meshinfer.placement.planner_service import PlannerService
-from meshinfer.placement.remembered_loads import RememberedLoads
+from meshinfer.placement.remembered_loads import LoadRecords, RememberedLoads
+from meshinfer.placement.remembered_placements import ChosenPlacements
 from meshinfer.planning.capacity.pool_sizes import context_limit, pool_sizes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.wire.codec import decode, encode
@@ -108,7 +107,7 @@ class PlannerClient:
         self.choices = ChosenPlacements(this_node, planner.node_waits)
         self.growth = PoolGrowth(this_node, planner, self.eviction, self.disk_failovers, self.choices)
         self.slots = SlotGrowth(this_node, planner)
-        self.interruptions = Interruptions(this_node, self.node_waits, self.disk_failovers, self.growth)
+        self.interruptions = Interruptions(this_node, self.node_waits, self.disk_failovers, self.growth.present_context)
         self.loads = RememberedLoads(this_node, self.load_records)
         self.placing = SharedWork[ModelId]()
         """Placements and pool growth started for requests. They continue even if their request is cancelled."""

@@ -50,8 +50,8 @@ from meshinfer.node.instances import Instance, can_stand_in, is_copy_of, is_extr
 from meshinfer.node.this_node import ThisNode
 from meshinfer.node.view_waits import wait_for_view
 from meshinfer.placement.auto_drafts import AutoDrafts
-from meshinfer.placement.last_placements import LastPlacements
 from meshinfer.placement.leasing import LOAD_AHEAD_SECONDS, NEWS_SECONDS, CandidateSearch, Leasing, OldEpochLost
+from meshinfer.placement.remembered_placements import LastPlacements
 from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.changes import Change, with_changes
 from meshinfer.planning.failover.repair import uses_any
@@ -284,6 +284,10 @@ class PlannerService:
         instance_id = instance_id_for(model_id, 0)
         is_recent = self._seats.is_deleted(instance_id, 1)
         return min(self._seats.next_epoch(instance_id) - 1, LAST_EPOCH) if is_recent else 0
+
+    def last_placement(self, model_id: ModelId) -> Placement | None:
+        """Return the placement in which the model was last ready, unless a user fixed it."""
+        return self.last_placements.of(model_id)
 
     def remember_failures(self, instance: Instance) -> None:
         """Record failures that the seats of an instance report. Call this even if no repair follows."""

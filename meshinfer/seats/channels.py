@@ -20,10 +20,10 @@ import trio
 from meshinfer.base.backoff import Backoff
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.node.runner import Runner
 from meshinfer.node.this_node import ThisNode
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.held_seat import SeatKey
-from meshinfer.seats.runner_process import Runner
 from meshinfer.seats.seat_states import ROLES
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import SeatChannel, dialled_by

@@ -22,8 +22,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, EngineFault, MeshinferError
-from meshinfer.machine.devices import installed_build
 from meshinfer.models.engine_crashes import is_interruption, is_start_crash
+from meshinfer.models.formats.extras import installed_llama_build
 from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.topology.placement import Placement, Seat
 
@@ -114,4 +114,4 @@ def files_state(directories: Iterable[Path], *, with_llama: bool) -> Hashable:
                 if path.name != FORMATS_USED and path.is_file():
                     status = path.stat()
                     found.add((path, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
-    return hash((frozenset(found), installed_build() if with_llama else ""))
+    return hash((frozenset(found), installed_llama_build() if with_llama else ""))

@@ -9,11 +9,11 @@ from pathlib import Path
 import trio
 
 from meshinfer.base.ids import NodeId
+from meshinfer.node.runner import Runner
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.seats.failed_loads import LoadAttempt
 from meshinfer.seats.held_seat import SeatKey
-from meshinfer.seats.runner_process import Runner
-from meshinfer.topology.card import GPU_FIRST_USE_SECONDS
+from meshinfer.topology.compile_times import GPU_FIRST_USE_SECONDS
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.runner_control import Heartbeat
 

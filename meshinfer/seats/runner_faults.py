@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 
-from meshinfer.machine.device_faults import RunnerFault
+from meshinfer.seats.device_faults import RunnerFault
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.held_seat import SeatKey
 from meshinfer.system.hardware.power import suspended_seconds
@@ -24,7 +24,7 @@ failed. A higher fraction risks further failures.
 
 
 class DeviceHistory:
-    """Counts successful steps and suspends, which `machine.device_faults` needs to judge a runner's fault."""
+    """Counts successful steps and suspends, which `seats.device_faults` needs to judge a runner's fault."""
 
     def __init__(self) -> None:
         self._checked_at, self._overslept_seconds = math.inf, 0.0

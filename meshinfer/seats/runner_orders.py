@@ -16,6 +16,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.runner_progress import offload_first_use_seconds, offload_seconds
 from meshinfer.seats.seat_states import ROLES
+from meshinfer.topology.compile_times import shape_compile_seconds, step_compile_seconds
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.speed import ChunkCost
 from meshinfer.wire.runner_control import LoadSeat, Rebind, StepsInFlight
@@ -105,7 +106,7 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
     # and would choose too many.
     if any(hop.assumed for hop in predicted.hops):
         micro_batches = min(micro_batches, stages)
-    compile_seconds = max(topology.by_id[node].compile_seconds for node in placement.node_ids)
+    compile_seconds = max(step_compile_seconds(topology.by_id[node]) for node in placement.node_ids)
     compile_seconds = max(compile_seconds, *(offload_seconds(seat.offload) for seat in placement.seats))
     nodes = [topology.by_id[node] for node in placement.node_ids]
     first_use = [offload_first_use_seconds(seat.offload) for seat in placement.seats]
@@ -121,5 +122,5 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
         chunk_cost=cost,
         prompt_padding=prompt_padding(held.card, placement, cost),
         chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),
-        first_use_seconds=max(*first_use, *(node.first_use_seconds for node in nodes)),
+        first_use_seconds=max(*first_use, *(shape_compile_seconds(node) for node in nodes)),
     )

@@ -13,7 +13,6 @@ import socket
 import tempfile
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Protocol
 
 import psutil
 import trio
@@ -54,64 +53,6 @@ The time is short, because the runner only has to write its last KV blocks, and 
 STDERR_LINES = 40
 """Number of trailing lines of a runner's standard error kept for the log and the error message after a crash."""
 ILLEGAL_INSTRUCTION = "the engine was built with instructions that this processor lacks"
-
-
-class Runner(Protocol):
-    """What `SeatRunners` needs of a runner. Simulations implement it without a process."""
-
-    @property
-    def pid(self) -> int: ...
-
-    @property
-    def is_alive(self) -> bool: ...
-
-    @property
-    def started_at(self) -> float:
-        """When the process was started, on trio's clock."""
-        ...
-
-    @property
-    def cpu_seconds(self) -> float:
-        """The CPU time that the process has used; 0 if that is unknown."""
-        ...
-
-    @property
-    def listening(self) -> Listening | None:
-        """Where the runner accepts channels; None until it has reported that."""
-        ...
-
-    @property
-    def heard(self) -> trio.Event:
-        """Set when `listening` is known."""
-        ...
-
-    async def send(self, message: AgentMessage) -> None:
-        """Send a message. Messages arrive in the order of the calls.
-
-        Raises trio.BrokenResourceError or trio.ClosedResourceError if the runner has ended.
-        """
-        ...
-
-    async def take_over(self, connection: socket.socket) -> None:
-        """Hand a socket accepted on the agent's port to the runner, and wait for its acknowledgement.
-
-        It raises the same errors as `send`.
-        """
-        ...
-
-    async def listen(self, heard: Callable[[RunnerMessage], Awaitable[None]]) -> str:
-        """Pass every message to `heard` until the runner ends.
-
-        Returns why it ended, with its last errors if it crashed.
-        """
-        ...
-
-    async def stop(self, *, at_once: bool = False) -> None:
-        """Ask the runner to stop and wait `STOP_GRACE_SECONDS`, then kill it; with `at_once`, kill it immediately.
-
-        Returns when it has ended, or `KILLED_SECONDS` after the kill. May be called more than once.
-        """
-        ...
 
 
 def crash_report(exit_code: int, last_errors: Iterable[str]) -> RunnerFailed | None:

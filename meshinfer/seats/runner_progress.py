@@ -31,7 +31,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from meshinfer.topology.card import GPU_FIRST_USE_SECONDS
+from meshinfer.topology.compile_times import GPU_FIRST_USE_SECONDS
 from meshinfer.topology.placement import Offload
 from meshinfer.wire.runner_control import Heartbeat, Listening, Loading, RunnerMessage
 
@@ -184,14 +184,14 @@ class RunnerProgress:
     next_bytes: int = 0
     """Size of the layer that the runner is loading; 0 if it is loading none."""
     compile_seconds: float = 0.0
-    """Extra time allowed for a step that may have to compile kernels (`NodeCard.compile_seconds`)."""
+    """Extra time allowed for a step that may have to compile kernels (`topology.compile_times`)."""
     is_encoding: bool = False
     """Whether the last heartbeat reported vision encoding.
 
     The runner may then be silent for longer, because loading the encoder's libraries holds the GIL.
     """
     first_use_seconds: float = 0.0
-    """Replaces a lower `compile_seconds` for the first step of each shape (`NodeCard.first_use_seconds`)."""
+    """Replaces a lower `compile_seconds` for the first step of each shape."""
 
     @property
     def first_step_seconds(self) -> float:

@@ -24,11 +24,12 @@ import trio
 from meshinfer.base.errors import ERRORS_BY_CODE, EngineFault, MeshinferError, OutOfMemory
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.ticks import sleep_to_tick, tick_seconds
-from meshinfer.machine.device_faults import RunnerFault
 from meshinfer.node.reachability import report_unanswered_dial
+from meshinfer.node.runner import Runner
 from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.seats.channels import SeatChannels
+from meshinfer.seats.device_faults import RunnerFault
 from meshinfer.seats.failed_loads import FailedLoads, LoadAttempt, files_state
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.held_seat import SeatKey, failure_text, is_of_another_epoch
@@ -37,7 +38,6 @@ from meshinfer.seats.load_progress import LoadStep
 from meshinfer.seats.probe_gate import ProbeGate
 from meshinfer.seats.runner_faults import DeviceHistory, memory_to_expect
 from meshinfer.seats.runner_orders import load_order, rebind_order
-from meshinfer.seats.runner_process import Runner
 from meshinfer.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS
 from meshinfer.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
 from meshinfer.seats.seat_states import ROLES

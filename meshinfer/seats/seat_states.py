@@ -14,7 +14,7 @@ The role says what a seat is for. The state says how far it has come:
 
 `linking`: the runner opens its channels to other seats. `cut`: the instance broke, and the layers stay in memory for
 its next epoch. A seat can also be cut while it is loading; the loading then continues. A seat whose role has no
-channels waits in `linking` until an epoch takes its runner over.
+channels waits in `linking` until an epoch takes its runner over. A new role also needs rows in `instance_changes`.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ from meshinfer.seats.runner_progress import LOOK_SECONDS
 from meshinfer.seats.runners import SeatRunners
 from meshinfer.seats.standbys import Backups
 from meshinfer.topology.card import SeatReport
+from meshinfer.topology.compile_times import shape_compile_seconds, step_compile_seconds
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode
@@ -114,9 +115,9 @@ class SeatService:
             this_node.own_card().memory_usable_bytes,
             settings.lease_seconds,
             settings.load_stall_seconds,
-            this_node.own_card().compile_seconds,
+            step_compile_seconds(this_node.own_card()),
             settings.node_wait_seconds,
-            this_node.own_card().first_use_seconds,
+            shape_compile_seconds(this_node.own_card()),
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
         gate = self.runners.probe_gate

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from meshinfer.base.ticks import sleep_to_tick
-from meshinfer.seats.runner_process import Runner
+from meshinfer.node.runner import Runner
 from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.wire.runner_control import PrepareEngine
 

@@ -40,21 +40,6 @@ ShortText = Annotated[str, sized(0, 128)]
 SLOWDOWN_STEP = 0.25
 """The step to which `NodeCard.slowdown` is rounded. Smaller changes pass within a minute, and must not affect plans."""
 
-CUDA_COMPILE_SECONDS = 60.0
-"""Extra time allowed for a step on CUDA.
-
-MLX compiles each kernel on first use, in about 2 s, and one step may need twenty. Raising the allowance delays the
-detection of a step that hangs; it does not delay the detection of a dead or frozen process.
-"""
-GPU_FIRST_USE_SECONDS = 300.0
-"""Extra time allowed for loading, and for the first step of each shape, with CUDA or llama.cpp's GPUs.
-
-Such a step may compile many kernels. An RTX 50 even compiles llama.cpp's from PTX, of which a minute is reported for a
-small model. Raising it delays the detection of a first step that hangs; a request ends after 600 s without progress.
-"""
-_METAL_FIRST_USE_SECONDS = 15.0
-"""The same for MLX on a Mac, which compiles only fused kernels from source, and builds pipelines for the others."""
-
 SeatState = Literal["leased", "loading", "linking", "ready", "cut", "failed"]
 """
 leased   memory is promised
@@ -508,17 +493,6 @@ class NodeCard:
         20.
         """
         return self.has_discrete_gpu and 0 < self.compute_capability < 8
-
-    @property
-    def compile_seconds(self) -> float:
-        """The extra time that a step may take to compile kernels on first use. Nonzero only on CUDA."""
-        return CUDA_COMPILE_SECONDS if self.has_discrete_gpu else 0.0
-
-    @property
-    def first_use_seconds(self) -> float:
-        """The extra time that MLX may take for the first step of a shape, which compiles its kernels."""
-        has_metal = not self.is_cpu and self.platform.startswith("Darwin")
-        return GPU_FIRST_USE_SECONDS if self.has_discrete_gpu else _METAL_FIRST_USE_SECONDS * has_metal
 
     @property
     def arithmetic(self) -> Arithmetic:

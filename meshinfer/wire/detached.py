@@ -28,6 +28,8 @@ MAX_BATCH = 256
 MAX_HOLDERS = 8
 """Maximum number of nodes that get the updates of one request. Each of them costs its origin a stream of calls."""
 
+FILE, BATCH = "/v1/files", "/v1/batches"
+"""The `kind` in the header of an uploaded file, and of a batch."""
 RESULT_FILES = ("output", "errors")
 """The two files of a batch, in the order in which its journal has their values."""
 

@@ -7,7 +7,7 @@
     pulled     a name       `model_id` was pulled under this name
     unlisted   a model id   it was deleted, but user-created (`own`) models still need its weights
     deletion   a model id   automatic copies from before `at_ms` are to be deleted
-    load       a model id   it is loaded after restarts (this and the next four: `placement.load_records`)
+    load       a model id   it is loaded after restarts (this and the next four: `placement.remembered_loads`)
     unload     a model id   a user has unloaded it
     reuse      a model id   it is wanted again after the unload with the same `at_ms`
     expiry     a model id   it was evicted, or idle for too long

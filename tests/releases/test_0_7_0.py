@@ -16,7 +16,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.parts import read_description
 from meshinfer.models.store import ModelStore
-from meshinfer.placement.chosen_placements import FILE_NAME
+from meshinfer.placement.remembered_placements import CHOSEN_FILE
 from meshinfer.system.agent_process import agent
 from meshinfer.wire.codec import encode
 from meshinfer.wire.messages import ChosenPlacement
@@ -28,7 +28,7 @@ EXPECTED = json.loads((DATA / "0.7.0" / "expected.json").read_text(encoding="utf
 
 
 def test_the_chosen_placement_is_readable() -> None:
-    (choice,) = msgspec.msgpack.decode((DATA / "0.7.0" / "home" / FILE_NAME).read_bytes(), type=list[ChosenPlacement])
+    (choice,) = msgspec.msgpack.decode((DATA / "0.7.0" / "home" / CHOSEN_FILE).read_bytes(), type=list[ChosenPlacement])
     assert choice.placement is not None
     assert (choice.placement.placement_id, choice.is_remembered) == (EXPECTED["placement_id"], True)
 

@@ -15,6 +15,7 @@ from meshinfer.pipeline.scheduling.pending_steps import PendingSteps
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.ledger import SeatLedger
 from meshinfer.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS
+from meshinfer.topology.compile_times import shape_compile_seconds, step_compile_seconds
 from meshinfer.topology.placement import LLAMA_ENGINE, DeviceLayers, Offload
 from meshinfer.wire.messages import SeatRef
 from meshinfer.wire.runner_control import Linked, Listening, Loaded, Loading
@@ -48,7 +49,9 @@ class Watched:
     def __init__(self, machine: str) -> None:
         node, self.placement, *_ = MACHINES[machine]
         self.now, self.counters = 0.0, RunnerCounters(clock=lambda: self.now)
-        self.ledger = SeatLedger(NodeId("a"), 100 * MIB, 15.0, 60.0, node.compile_seconds, 0.0, node.first_use_seconds)
+        self.ledger = SeatLedger(
+            NodeId("a"), 100 * MIB, 15.0, 60.0, step_compile_seconds(node), 0.0, shape_compile_seconds(node)
+        )
         self.ledger.lease(KEY, self.placement, 50 * MIB, 0.0)
         self.ledger.commit(SeatRef(KEY.instance_id, 1, self.placement.placement_id), 0.0)
         self.ledger.runner_said(KEY, Listening(7, b"certificate"), 0.0)
@@ -97,7 +100,7 @@ def test_a_gpu_that_hangs_in_its_first_step_is_blamed():
 
 
 def test_a_cpu_gets_no_time_to_compile():
-    assert CPU.first_use_seconds == replace(CPU, platform="Darwin arm64").first_use_seconds == 0
+    assert shape_compile_seconds(CPU) == shape_compile_seconds(replace(CPU, platform="Darwin arm64")) == 0
 
 
 def test_the_first_stage_waits_once_for_each_shape():

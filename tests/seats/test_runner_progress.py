@@ -22,6 +22,7 @@ from meshinfer.seats.runner_progress import (
     STUCK_BEATS,
     WAITING_SECONDS,
 )
+from meshinfer.topology.compile_times import step_compile_seconds
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import SeatRef
 from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Listening, Loaded, Loading
@@ -387,10 +388,14 @@ def test_runner_without_sessions_is_not_waiting(book: SeatLedger) -> None:
 
 def test_a_runner_on_cuda_may_compile_kernels_but_not_freeze_or_hang() -> None:
     card = node_card("a", platform="Linux x86_64", computes_float32=False)
-    assert replace(card, computes_float32=True).compile_seconds == replace(card, platform="Darwin").compile_seconds == 0
+    assert (
+        step_compile_seconds(replace(card, computes_float32=True))
+        == step_compile_seconds(replace(card, platform="Darwin"))
+        == 0
+    )
 
     def started() -> SeatLedger:
-        ledger = SeatLedger(NodeId("a"), 100 * MIB, 15.0, 60.0, card.compile_seconds)
+        ledger = SeatLedger(NodeId("a"), 100 * MIB, 15.0, 60.0, step_compile_seconds(card))
         ledger.lease(KEY, PLACEMENT, 50 * MIB, 0.0)
         ledger.commit(SeatRef(KEY.instance_id, 1, PLACEMENT.placement_id), 0.0)
         ledger.runner_said(KEY, Listening(7, b"certificate"), 0.0)

@@ -5,7 +5,7 @@ from typing import cast
 import trio
 from trio.testing import MockClock
 
-from meshinfer.seats.runner_process import Runner
+from meshinfer.node.runner import Runner
 from meshinfer.seats.spare_runner import LOOK_SECONDS, REFILL_SECONDS, SpareRunner
 from meshinfer.wire.runner_control import AgentMessage, PrepareEngine
 

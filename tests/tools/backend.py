@@ -23,6 +23,7 @@ import trio
 
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import Deleted, MemberEntry, ModelEntry, RunnerEntry
+from meshinfer.api.batch_needs import BatchNeeds
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, UnknownInstance, UnknownModel
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId, digest_hex, instance_id_for
 from meshinfer.base.units import GIB, MIB, format_bytes
@@ -171,6 +172,7 @@ class FakeBackend:
         self.registry = ModelRegistry()
         self.pausing = FakePause()
         self.detached, self.batches = DetachedRequests(), DetachedRequests()
+        self.batch_needs = BatchNeeds()
         members = (RosterEntry(card.node_id, card.name, protocol=PROTOCOL_VERSION) for card in self._topology.nodes)
         self.roster: FakeRoster | None = FakeRoster(Roster("first", tuple(members)))
 

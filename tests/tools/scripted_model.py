@@ -17,7 +17,7 @@ from typing import Any
 import trio
 from tokenizers import Tokenizer
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.units import GIB
 from meshinfer.engine.interface import Array, Sample, SampleInput
@@ -86,7 +86,7 @@ class ScriptedModel:
         return written.removeprefix(self._template.render([question]).split(_ASSISTANT)[1])
 
     @asynccontextmanager
-    async def serving(self, prefill_seconds: float = 0.0) -> AsyncGenerator[ServingBackend]:
+    async def serving(self, prefill_seconds: float = 0.0) -> AsyncGenerator[AgentBackend]:
         """The backend of one node, in real time. The first turn's prefill takes at least `prefill_seconds`."""
         speed = FakeSpeed(start_seconds=0, load_seconds=0, step_seconds=0)
         cluster = Cluster(random.Random(0), memory_bytes=3 * GIB, model=self._card, speed=speed)
@@ -106,7 +106,7 @@ class ScriptedModel:
             request = replace(request, max_new_tokens=min(request.max_new_tokens, self.most_new_tokens))
             return replace(request, sampling=replace(request.sampling, seed=len(self._completions) - 1))
 
-        class Scripted(ServingBackend):
+        class Scripted(AgentBackend):
             def generate(self, request: GenerateRequest) -> Any:
                 return super().generate(scripted(request))
 

@@ -15,7 +15,6 @@ from meshinfer.api.admin.models import form_to_pull, take_found_model
 from meshinfer.api.admin.placements import placement_from_json
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import BadParameter
-from meshinfer.api.generation import usual_context
 from meshinfer.api.http.validation import as_parameter, validated, what_is
 from meshinfer.api.naming.model_lookup import model_with_id
 from meshinfer.api.parameters.node_names import node_named
@@ -344,3 +343,8 @@ def parse_download_rate(text: str | None) -> float | None:
 def _parse_memory(text: str) -> int:
     with as_parameter("memory_limits"):
         return min(parse_bytes(text), 2**63 - 1)
+
+
+def usual_context(card: ModelCard, settings: Settings) -> int:
+    """Return the context length to reserve initially. The reservation later grows with the conversation."""
+    return min(settings.context_tokens, context_limit(card))

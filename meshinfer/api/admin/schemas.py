@@ -18,6 +18,7 @@ from meshinfer.api.admin.plan_schemas import (
     WhatIfAnswer,
 )
 from meshinfer.api.backend import ModelEntry, RunnerEntry
+from meshinfer.api.batch_needs import NeedingBatch
 from meshinfer.api.errors import OpenAiDetails
 from meshinfer.models.catalogue import KnownModel
 from meshinfer.models.progress import PullPhase
@@ -125,15 +126,6 @@ class InstancesAnswer(TypedDict):
 
 class LatestPlacements(TypedDict):
     placements: list[PlacementAnswer]
-
-
-class NeedingBatch(TypedDict):
-    """A running batch that will load a model again, and the command that ends it. Another's id is its handle."""
-
-    batch_id: str
-    name: str
-    """The name of its input file if the caller has sent it with one, and otherwise `batch_id`."""
-    command: str
 
 
 class DeletedInstance(TypedDict):

@@ -14,10 +14,9 @@ from meshinfer.api.backend import Backend
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.units import format_list
-from meshinfer.extras.batches.api.objects import BATCH, FILE
 from meshinfer.jobs.ownership import DataRights
 from meshinfer.jobs.requests import DetachedRequests
-from meshinfer.wire.detached import RequestHeader
+from meshinfer.wire.detached import BATCH, FILE, RequestHeader
 
 
 class StoredCounts(TypedDict):

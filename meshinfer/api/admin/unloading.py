@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 
 import trio
 
-from meshinfer.api.admin.schemas import NeedingBatch
 from meshinfer.api.backend import Backend
-from meshinfer.base.display import batch_name
-from meshinfer.base.errors import PeerLost, Refused, UnknownInstance
+from meshinfer.api.batch_needs import NeedingBatch
+from meshinfer.base.errors import Refused, UnknownInstance
 from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.base.units import format_list
-from meshinfer.extras.batches.api.objects import batch_as_seen, models_needed_by
-from meshinfer.jobs.ownership import DataRights
 from meshinfer.node.instances import Instance
-from meshinfer.wire.detached import RequestSummary
 from meshinfer.wire.records import BATCH_PRIORITY, priority_class
 
 IDLE_SECONDS = 10.0
@@ -33,19 +28,7 @@ _POLL_SECONDS = 0.25
 
 async def batches_needing(backend: Backend, model_id: str) -> list[NeedingBatch]:
     """The running batches that would load the model again, or wait for it."""
-    return await _batches_with(backend, lambda models: model_id in models.values())
-
-
-async def _batches_with(backend: Backend, matches: Callable[[dict[str, str]], bool]) -> list[NeedingBatch]:
-    summaries: list[RequestSummary] = []
-    with suppress(PeerLost):  # this node has just started, and has not met the others yet
-        summaries = await backend.batches.listed("", DataRights.PROGRESS)
-    needing = (each for each in summaries if matches(models_needed_by(each)))
-    batches = (batch_as_seen(each, backend.batches.rights(each.header, "")) for each in needing)
-    return [
-        {"batch_id": each["id"], "name": batch_name(each), "command": f"meshinfer batch cancel {each['id']}"}
-        for each in batches
-    ]
+    return await backend.batch_needs.find(lambda models: model_id in models.values())
 
 
 def waiting_requests(backend: Backend, model_id: str) -> Refused | None:
@@ -76,7 +59,7 @@ async def require_unneeded(backend: Backend, model_id: str) -> None:
 
 async def require_unneeded_name(backend: Backend, name: str, is_lost: Callable[[str], bool]) -> None:
     """Raises Refused if deleting `name` would break a running batch. `is_lost` tells which model names would break."""
-    _refuse_for(await _batches_with(backend, lambda models: any(map(is_lost, models))), name)
+    _refuse_for(await backend.batch_needs.find(lambda models: any(map(is_lost, models))), name)
 
 
 def _refuse_for(batches: list[NeedingBatch], model: str) -> None:

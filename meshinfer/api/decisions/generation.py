@@ -5,7 +5,7 @@ tokenized only when its turn comes, because 400 copies of a long state would tak
 
 Runners report the 20 likeliest tokens, after the logit bias. An equal, large bias lifts 20 labels to the top, and keeps
 the differences of their logits, which are all that a softmax needs. Further labels take further sessions on the cached
-prompt. Each repeats one known label, which puts its results on the same scale. So any release's runners can serve this.
+prompt. Each repeats one known label, which puts its results on the same scale.
 """
 
 from __future__ import annotations
@@ -19,11 +19,12 @@ from meshinfer.api.decisions.prompt import AnswerStart, question_text, with_ques
 from meshinfer.api.decisions.questions import DecisionInput, DecisionQuestion
 from meshinfer.api.dialect import Ended, GenerationEvent, TextPiece
 from meshinfer.api.errors import ContextExceeded
-from meshinfer.api.generation import Generation, session_id_for
+from meshinfer.api.generation import Generation
 from meshinfer.api.images.parts import Content, ImageSource, joined, sources_in
 from meshinfer.api.parameters.request_fields import reasoning_arguments
 from meshinfer.api.preparation import Preparation
 from meshinfer.api.prompting.prompts import Prompt
+from meshinfer.base.ids import session_id_for
 from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.text.completion import TextDelta
 from meshinfer.wire.images import Image, ImageLayout
@@ -106,10 +107,9 @@ class DecisionGeneration(Generation):
         request = self._input
         *earlier, state = request.messages
         content = joined([state["content"], *(_images_of(question) for question in request.questions)])
-        self.request = replace(request, messages=(*earlier, {**state, "content": content}))
-        params = [source.param for source in sources_in(self.request.messages)]
-        images = await self._read_images(report)
-        self.request = request
+        with_all = replace(request, messages=(*earlier, {**state, "content": content}))
+        params = [source.param for source in sources_in(with_all.messages)]
+        _, images = await self._attachments(report).with_images(with_all)
         return dict(zip(params, images, strict=True))
 
     async def _logits(

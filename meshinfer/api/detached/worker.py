@@ -21,10 +21,10 @@ import trio
 
 from meshinfer.api.detached.generation import DetachedGeneration
 from meshinfer.api.dialect import Dialect, Ended, GenerationEvent, GenerationInput, RequestFacts, TextPiece
-from meshinfer.api.generation import InFlight
 from meshinfer.api.http.budget import RequestBudget
 from meshinfer.api.http.large_json import to_json_in_steps
 from meshinfer.api.http.sse import to_json
+from meshinfer.api.in_flight import InFlight
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.responses.output import BackgroundDialect
 from meshinfer.api.openai.responses.request import ResponsesApi

@@ -23,9 +23,10 @@ from starlette.types import Message, Receive, Scope, Send
 
 from meshinfer.api.dialect import Choice, Dialect, Ended, GenerationEvent, TextPiece
 from meshinfer.api.errors import ContextExceeded, drop_tracebacks, headers_of, openai_body, status_of, warning_headers
-from meshinfer.api.generation import Generation, InFlight
+from meshinfer.api.generation import Generation
 from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.api.http.sse import UNBUFFERED, to_json
+from meshinfer.api.in_flight import InFlight
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.config import Settings

@@ -19,7 +19,7 @@ from PIL import ExifTags, ImageChops, ImageCms, ImageFilter
 from PIL import Image as Pillow
 
 from meshinfer.base.errors import BadInput
-from meshinfer.extras.documents.pictures import page_frames
+from meshinfer.parsers.tiff import page_frames
 from meshinfer.wire.images import MAX_IMAGE_BYTES, MAX_IMAGE_PIXELS, Image
 
 MAX_PIXELS = 8192 * 8192

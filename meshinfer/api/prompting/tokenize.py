@@ -13,6 +13,7 @@ from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` b
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import GenerationInput
+from meshinfer.api.documents import DocumentRequest, Documents, documents_in
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.budget import TOKEN_BYTES, account_of
@@ -31,7 +32,6 @@ from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
-from meshinfer.extras.documents.api.reader import DocumentReader, DocumentRequest, documents_in
 from meshinfer.models.catalogue import companions_among
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
@@ -90,7 +90,7 @@ _Parsed = TypeVar("_Parsed", bound=_Body)
 class TokenisingApi(Endpoints):
     """Converts between text and tokens. The model need not be loaded."""
 
-    def __init__(self, backend: Backend, settings: Settings, library: TextLibrary, documents: DocumentReader) -> None:
+    def __init__(self, backend: Backend, settings: Settings, library: TextLibrary, documents: Documents) -> None:
         self._backend, self._settings, self._library = backend, settings, library
         self._documents = documents
 

@@ -24,7 +24,7 @@ from functools import cache
 from itertools import accumulate
 from typing import Any
 
-from meshinfer.extras.documents.document import holds_document
+from meshinfer.text.quoting import holds_document
 from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer.text.tool_calls.pairing import calls_of_results
 

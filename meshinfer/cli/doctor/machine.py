@@ -28,7 +28,7 @@ from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.disk import ModelsDirectory, free_for_models
-from meshinfer.models.formats.extras import installed_extras
+from meshinfer.models.formats.extras import installed_extras, installed_llama_build
 from meshinfer.system.files import remove, temporary_directory
 from meshinfer.system.hardware.memory import available_bytes, is_commit_limited, total_bytes
 from meshinfer.system.hardware.nvidia import UnusedGpu
@@ -211,9 +211,8 @@ def _llama_kernels(here: Settings) -> list[Finding]:
 def _llama_failure(home: Path, device: Device) -> MeshinferError | None:
     """Why an agent would not use the device, or None. A GPU without a stored trial result is tested first."""
     from meshinfer.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice, run_trial  # noqa: PLC0415
-    from meshinfer.machine.devices import installed_build  # noqa: PLC0415
 
-    tried = TriedDevice.of_llama(device, installed_build())
+    tried = TriedDevice.of_llama(device, installed_llama_build())
     verdict = DeviceTrials(home).verdict(tried)
     if verdict is None and not device.is_cpu:
         try:

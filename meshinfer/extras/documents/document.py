@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -31,8 +30,6 @@ MAX_MEMORY_BYTES = 2048 * MIB
 """Memory limit of the reader's process. A few kilobytes of a PDF file can unpack to any size."""
 LITTLE_CHARACTERS = 200
 """Text of this length beside a picture is only a stamp or a caption, so the picture is the content."""
-_PASTED_CHARACTERS = 8000
-"""A message of this length counts as a pasted document. `api/web/composer.js` makes an attachment of it."""
 _MOST_NAMED = 30
 """Number of pages and ranges of pages that a notice lists."""
 
@@ -73,23 +70,6 @@ class Document:
 
 def has_document_extension(name: str) -> bool:
     return name.lower().endswith(tuple(EXTENSIONS))
-
-
-def quoted(name: str, text: str) -> str:
-    """The document's name and its text in a code fence, as a message holds them. `api/web/files.js` does the same."""
-    return f"{name}:\n{fenced(text)}"
-
-
-def holds_document(content: object) -> bool:
-    """Whether a message's content has an image, a `quoted` document or a long pasted text."""
-    return not isinstance(content, str) or len(content) >= _PASTED_CHARACTERS or bool(re.search(":\n`{3,}\n", content))
-
-
-def fenced(text: str, language: str = "") -> str:
-    """`text` in a code fence that is longer than any within it."""
-    fence = "`" * (max((len(ticks) for ticks in re.findall(r"`{3,}", text)), default=2) + 1)
-    body = text.removesuffix("\n")
-    return f"{fence}{language}\n{body}\n{fence}"
 
 
 @dataclass(frozen=True, slots=True)

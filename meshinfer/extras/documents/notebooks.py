@@ -7,8 +7,9 @@ import re
 from typing import Any
 
 from meshinfer.base.decoding import decode_with_guess, guess_notice
-from meshinfer.extras.documents.document import Extracted, fenced
+from meshinfer.extras.documents.document import Extracted
 from meshinfer.extras.documents.html import read_html
+from meshinfer.text.quoting import fenced
 
 _ESCAPES = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 """ANSI escape sequences, such as the colours in a traceback."""

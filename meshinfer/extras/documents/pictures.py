@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import io
 from functools import partial
-from itertools import islice
 
-from PIL import ExifTags, ImageOps, ImageSequence
 from PIL import Image as Pillow
+from PIL import ImageOps
 
-from meshinfer.extras.documents.document import MAX_PAGES, Extracted, too_large
+from meshinfer.extras.documents.document import Extracted, too_large
+from meshinfer.parsers.tiff import MAX_FRAMES, page_frames
 
 PAGE_SIDE = 1600
 """The longer side of a page's image, in pixels. That is 137 dpi for A4, at which print of 8 points is legible."""
@@ -22,22 +22,11 @@ _FORMATS = ("JPEG", "PNG", "WEBP", "GIF", "BMP", "TIFF")
 def read_picture(file: bytes, name: str, *, is_tiff: bool) -> Extracted:
     """An image file has one picture, except for a TIFF file, in which scanners and fax programs save many pages."""
     pages = page_frames(file) if is_tiff else [0]
-    if len(pages) > MAX_PAGES:
-        raise too_large(name, f"has more than {MAX_PAGES:,} pages")
+    if len(pages) > MAX_FRAMES:
+        raise too_large(name, f"has more than {MAX_FRAMES:,} pages")
     labels = [f"page {number}" for number in range(1, len(pages) + 1)]
     pictures = (partial(rendered, file, frame) if is_tiff else lambda: file for frame in pages)
     return Extracted("", dict(zip(labels, pictures, strict=True)), sections=tuple((label, 0) for label in labels))
-
-
-def page_frames(tiff: bytes) -> list[int]:
-    """The indexes of a TIFF file's frames, without thumbnails and masks."""
-    frames = islice(ImageSequence.Iterator(Pillow.open(io.BytesIO(tiff), formats=["TIFF"])), MAX_PAGES + 1)
-    return [index for index, frame in enumerate(frames) if not index or _is_page(frame.getexif())]
-
-
-def _is_page(tags: Pillow.Exif) -> bool:
-    is_reduced_or_mask = tags.get(ExifTags.Base.NewSubfileType, 0) & 0b101
-    return not is_reduced_or_mask and tags.get(ExifTags.Base.SubfileType) != 2  # the older tag for a thumbnail
 
 
 def is_icon(file: bytes) -> bool:

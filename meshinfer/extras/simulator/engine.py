@@ -251,7 +251,7 @@ class FakeFabric:
 
 
 class FakeRunner:
-    """A fake runner. Implements `seats.runner_process.Runner`."""
+    """A fake runner. Implements `node.runner.Runner`."""
 
     def __init__(self, fabric: FakeFabric, node_id: NodeId, port: int) -> None:
         self.node_id = node_id

@@ -130,3 +130,11 @@ def require_extra(extra: str, model: str) -> None:
 def _setting(config: Mapping[str, Any], name: str) -> Any:
     text = config.get("text_config")
     return config.get(name) or (text.get(name) if isinstance(text, Mapping) else None)
+
+
+def installed_llama_build() -> str:
+    """Identify the installed llama.cpp build by its file list with digests; "" if there is none. This call blocks."""
+    try:
+        return metadata.distribution(LLAMA_PACKAGE).read_text("RECORD") or LLAMA_PACKAGE
+    except (metadata.PackageNotFoundError, OSError):
+        return ""

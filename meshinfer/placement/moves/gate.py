@@ -12,7 +12,7 @@ except that the last two take turns, because a model may stay reduced for good:
 
 The elected planner cannot time a return: it may be the node that was away, and a node has no record of its own
 absences. All kinds pass the same guards (`blocked_until`), and share the deciding node's `MoveBackoff` for the instance.
-`moves` acts on the decision.
+`voluntary` acts on the decision.
 """
 
 from __future__ import annotations

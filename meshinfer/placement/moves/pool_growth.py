@@ -35,10 +35,10 @@ from meshinfer.failover.to_disk import DiskFailovers
 from meshinfer.failover.waiting import MOST_AWAITED
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.chosen_placements import ChosenPlacements
 from meshinfer.placement.eviction import Eviction, MemoryInUse
 from meshinfer.placement.leasing import refusal_error
 from meshinfer.placement.planner_service import PlannerService
+from meshinfer.placement.remembered_placements import ChosenPlacements
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.capacity.pool_sizes import context_limit, longest_context, pool_sizes
 from meshinfer.planning.capacity.room import grown

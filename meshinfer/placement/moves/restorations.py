@@ -24,9 +24,9 @@ from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.failover.next_placements import NextPlacements, with_memory_of
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.chosen_placements import ChosenPlacements
 from meshinfer.placement.moves.gate import MoveBackoff, MoveProposal
 from meshinfer.placement.planner_service import PlannerService
+from meshinfer.placement.remembered_placements import ChosenPlacements
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.capacity.reductions import Merits, fuller_variants, in_use_seconds, reductions
 from meshinfer.planning.capacity.room import checked

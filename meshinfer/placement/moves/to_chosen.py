@@ -1,4 +1,4 @@
-"""Plans a model's move back to the placement that a user chose (`chosen_placements`), and reports its status until then.
+"""Plans a model's move back to the placement that a user chose (`remembered_placements`), and reports its status until then.
 
     as chosen ──▶ a node is lost, leaves or pauses ──▶ repaired ──▶ the node is back and stable ──▶ as chosen
 
@@ -20,9 +20,9 @@ from meshinfer.failover.interruptions import described
 from meshinfer.failover.next_placements import NextPlacements, with_memory_of
 from meshinfer.node.instances import Instance, keeping_order
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.chosen_placements import ChosenPlacements
 from meshinfer.placement.moves.gate import MoveBackoff, MoveProposal, MoveReasons, steady_at
 from meshinfer.placement.planner_service import PlannerService
+from meshinfer.placement.remembered_placements import ChosenPlacements
 from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.failover.failovers import conversation_tokens
 from meshinfer.planning.failover.repair import uses_any

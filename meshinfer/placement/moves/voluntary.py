@@ -2,7 +2,7 @@
 
     the view changes, or a deadline ──▶ `next_move` ──▶ search for plans ──▶ guards again ──▶ load ahead, new epoch
 
-`failover.to_disk`, `to_chosen`, `restorations` and `to_faster` search for the plans. A move creates a new epoch,
+`from_disk`, `to_chosen`, `restorations` and `to_faster` search for the plans. A move creates a new epoch,
 as a hand-over does, so running responses continue.
 """
 
@@ -21,6 +21,7 @@ from meshinfer.failover.to_disk import DiskFailovers
 from meshinfer.node.dormancy import wake_mesh
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
+from meshinfer.placement.moves.from_disk import DiskReturns
 from meshinfer.placement.moves.gate import (
     CALM_SECONDS,
     LOOK_SECONDS,
@@ -52,7 +53,7 @@ If every retry did, the mesh would stay awake for as long as the model does not 
 class VoluntaryMoves:
     """Moves the instances for which this node decides; `run` starts the service.
 
-    `disks`, `chosen`, `restore` and `speed` each search for one kind of move.
+    `chosen`, `restore` and `speed` each search for one kind of move. `disks` learns when a return is due.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class VoluntaryMoves:
         speed: SlowPlacements,
     ) -> None:
         self._node, self._planner = this_node, planner
-        self._disks, self._chosen, self._restore, self._speed = disks, chosen, restore, speed
+        self._disks, self._chosen, self._restore, self._speed = DiskReturns(this_node, planner), chosen, restore, speed
         self._backoffs = defaultdict[InstanceId, MoveBackoff](MoveBackoff)
         self._choices: dict[InstanceId, ChosenPlacement | None] = {}
         """The user's choice under which each instance's back-off was counted."""
@@ -74,7 +75,7 @@ class VoluntaryMoves:
         self._moving: dict[InstanceId, MoveKind] = {}
         self._is_exchanging = False
         self._sleep = trio.CancelScope()
-        disks.backoffs = self._backoffs
+        disks.stay_seconds = lambda key: self._backoffs.get(key, MoveBackoff()).stay_seconds
         chosen.backoffs, chosen.choices.on_change = self._backoffs, self._wake
 
     async def run(self) -> None:

@@ -14,7 +14,7 @@ from meshinfer.api.backend import MemberEntry
 from meshinfer.api.naming import models
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.extras.documents.document import quoted
+from meshinfer.text.quoting import quoted
 from tests.api.api_server import ASK, MODEL, running
 from tests.tools.backend import FakeBackend, Script
 from tests.tools.text import tiny_tokenizer

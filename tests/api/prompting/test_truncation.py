@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from meshinfer.api.prompting.truncation import Messages, Truncation, fit_conversation, prompt_budget, without_oldest
-from meshinfer.extras.documents.document import quoted
+from meshinfer.text.quoting import quoted
 from meshinfer.text.tokens.encoding import PromptTooLong
 
 

@@ -19,8 +19,8 @@ from starlette.responses import Response
 from meshinfer.api.admin import events
 from meshinfer.api.admin.health import HealthApi
 from meshinfer.api.admin.recent_requests import RequestProgress
-from meshinfer.api.generation import InFlight
 from meshinfer.api.http.routing import route
+from meshinfer.api.in_flight import InFlight
 from meshinfer.api.preparation import RequestContext
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.polling import wait_until

@@ -17,14 +17,14 @@ from trio.testing import MockClock
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.extras.batches.api import job
 from meshinfer.extras.batches.api.job import BatchHead, BatchJob, lines_in
-from meshinfer.extras.batches.api.objects import BATCH, LIFE_SECONDS, BatchObject, batch_object
+from meshinfer.extras.batches.api.objects import LIFE_SECONDS, BatchObject, batch_object
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.jobs.database import DIRECTORY
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.requests import JournalWriter
-from meshinfer.wire.detached import RequestHeader, SummariesRequest
+from meshinfer.wire.detached import BATCH, RequestHeader, SummariesRequest
 from tests import slow_except
 
 pytestmark = pytest.mark.ci

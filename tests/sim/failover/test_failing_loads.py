@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.base.errors import CorruptModel, MeshinferError
 from meshinfer.base.ids import NodeId, instance_id_for
 from meshinfer.base.units import MIB
@@ -202,7 +202,7 @@ def test_a_request_outlasts_crashes_at_the_start_of_cuda() -> None:
 async def load(cluster: Cluster, place: Place | None = None) -> Instance:
     """What `meshinfer load` asks for."""
     await trio.sleep(0.1)
-    backend = ServingBackend(cluster.nodes[0].services, trio.Path)
+    backend = AgentBackend(cluster.nodes[0].services, trio.Path)
     asked = Load(place or Place(cluster.model.model_id, WORKLOAD, Constraints()), backend.place)
     await backend.load(asked)
     assert asked.instance is not None

@@ -16,8 +16,8 @@ from meshinfer.base.ids import NodeId
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.engine import FakeRunner
 from meshinfer.node.instances import AHEAD, Instance
+from meshinfer.node.runner import Runner
 from meshinfer.seats.held_seat import SeatKey
-from meshinfer.seats.runner_process import Runner
 from meshinfer.seats.spare_runner import SpareRunner
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import Lease, SeatRef

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.base.units import GIB
 from meshinfer.extras.simulator.cards import model_card
 from meshinfer.extras.simulator.cluster import Cluster
@@ -111,7 +111,7 @@ async def test_the_wait_of_a_second_nap_is_predicted_and_no_longer(
 ) -> None:
     async with room(**options, speed=replace(SPEED, step_seconds=0.2)) as cluster:
         own, other = cluster.nodes[:2]
-        backend = ServingBackend(own.services, trio.Path)
+        backend = AgentBackend(own.services, trio.Path)
 
         async def predicted() -> float:
             ours = (each for each in (await backend.losses()).failovers if each.model_id == cluster.model.model_id)

@@ -13,7 +13,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.api.errors import headers_of, status_of
 from meshinfer.base.errors import MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import ModelId
@@ -144,7 +144,7 @@ async def test_a_model_that_ran_only_on_the_absent_node_is_awaited(autojump_cloc
         return replace(card, memory_usable_bytes=MIB) if card.name == "node0" else card
 
     async with room(on=[1], model=SMALL_MODEL, equip=equip) as cluster:
-        before, backend = runners(cluster), ServingBackend(cluster.nodes[0].services, trio.Path)
+        before, backend = runners(cluster), AgentBackend(cluster.nodes[0].services, trio.Path)
         async with responding(cluster) as response:
             await gap(cluster, 40)
             assert [(each.name, each.awaited_by) for each in backend.members()] == [("node1", (SMALL_MODEL.model_id,))]

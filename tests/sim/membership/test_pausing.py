@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.base.errors import NodeLeaving, NoRoom
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
@@ -62,7 +62,7 @@ async def test_a_model_that_needs_the_node_finishes_its_response_and_returns_wit
         await trio.sleep(5)
         with pytest.raises(NoRoom, match=r"node0.* paused.*meshinfer resume"):
             await cluster.ask(asked, cluster.request((6,), 4))
-        (awaited,) = ServingBackend(asked.services, trio.Path).members()
+        (awaited,) = AgentBackend(asked.services, trio.Path).members()
         assert (awaited.name, awaited.state, awaited.awaited_by) == ("node0", "paused", (cluster.model.model_id,))
         await cluster.until(lambda: not asked.mesh.topology().by_id[paused.node_id].takes_nothing, 120)
         await trio.sleep(1)  # until the planner knows

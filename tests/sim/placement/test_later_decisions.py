@@ -18,7 +18,7 @@ import msgspec
 import pytest
 import trio
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.api.admin.unloading import unload_everywhere
 from meshinfer.api.security.client_keys import hash_of, valid_keys
 from meshinfer.base.ids import ModelId
@@ -54,7 +54,7 @@ class Room:
 
     async def do(self, at: int, command: str, subject: str = A, size: int = 512) -> None:
         node, model_id = self.node(at), ModelId(subject)
-        backend = ServingBackend(node.services, node.services.this_node.model_path)
+        backend = AgentBackend(node.services, node.services.this_node.model_path)
         with node.clocks.worn():
             if command in {"load", "choose"}:
                 constraints = Constraints(nodes=(node.node_id,) if command == "choose" else ())

@@ -9,7 +9,7 @@ import trio
 
 from meshinfer.base.units import GIB
 from meshinfer.extras.simulator.witness import run_repeatably
-from meshinfer.placement.last_placements import FILE_NAME
+from meshinfer.placement.remembered_placements import LAST_FILE
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.placement import Placement
@@ -92,7 +92,7 @@ def test_a_damaged_file_is_replaced() -> None:
     async def scenario() -> None:
         async with two_laptops().serving() as mesh:
             for node, content in zip(mesh.nodes, (b"\xff\xfe[", b'[{"seats": 3}]'), strict=True):
-                (node.home / FILE_NAME).write_bytes(content)
+                (node.home / LAST_FILE).write_bytes(content)
             await restart(mesh)
             before = await answered(mesh, 0)
             await restart(mesh)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import trio
 from starlette.types import ASGIApp, Message
 
-from meshinfer.agent.backend import ServingBackend
+from meshinfer.agent.backend import AgentBackend
 from meshinfer.api.app import make_app
 from meshinfer.api.backend import MemberEntry
 from meshinfer.base.ids import ModelId
@@ -270,5 +270,5 @@ def app_of(node: SimNode) -> ASGIApp:
 
     assert node.services.batches is not None
     node.services.batches.store.limit_bytes = STORE_BYTES
-    backend = ServingBackend(node.services, text_directory, members, remove_model=remove_model, roster=node.roster)
+    backend = AgentBackend(node.services, text_directory, members, remove_model=remove_model, roster=node.roster)
     return make_app(backend, this_node.settings, TextLibrary(lambda _: text), partial(wake_for_request, this_node))

@@ -7,10 +7,10 @@ import re
 import trio
 
 from meshinfer.base.errors import NotFound, PeerLost
-from meshinfer.extras.batches.api.objects import FILE, FileObject, files_in
+from meshinfer.extras.batches.api.objects import FileObject, files_in
 from meshinfer.jobs.journal import Value
 from meshinfer.jobs.requests import DetachedRequests
-from meshinfer.wire.detached import RESULT_FILES, RequestSummary, SummariesRequest
+from meshinfer.wire.detached import FILE, RESULT_FILES, RequestSummary, SummariesRequest
 
 FILE_ID = re.compile(rf"file-([0-9a-f]{{32}})(?:-({'|'.join(RESULT_FILES)}))?")
 _COPY_SECONDS = 5.0

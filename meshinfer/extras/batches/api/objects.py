@@ -10,9 +10,8 @@ from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` b
 
 from meshinfer.extras.batches.api.job import WINDOW_SECONDS, BatchHead, BatchProgress
 from meshinfer.jobs.ownership import DataRights
-from meshinfer.wire.detached import RESULT_FILES, RequestSummary, result_file_ids
+from meshinfer.wire.detached import BATCH, FILE, RESULT_FILES, RequestSummary, result_file_ids
 
-FILE, BATCH = "/v1/files", "/v1/batches"
 LIFE_SECONDS = 7 * 24 * 3600
 """How long a file and the results of a batch are kept, as long as the prefix cache by default."""
 

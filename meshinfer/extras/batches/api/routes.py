@@ -33,8 +33,6 @@ from meshinfer.extras.batches.api.files import FILE_ID, UploadedFiles, copy_seco
 from meshinfer.extras.batches.api.job import READ_PARTS, WINDOW_SECONDS, BatchHead, lines_in, models_in
 from meshinfer.extras.batches.api.lines import ENDPOINTS, LineParser, endpoint_of
 from meshinfer.extras.batches.api.objects import (
-    BATCH,
-    FILE,
     LIFE_SECONDS,
     BatchObject,
     FileObject,
@@ -48,7 +46,7 @@ from meshinfer.extras.batches.api.upload import Upload
 from meshinfer.jobs.journal import Value
 from meshinfer.jobs.ownership import DataRights
 from meshinfer.jobs.requests import DetachedRequests
-from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest
+from meshinfer.wire.detached import BATCH, FILE, RequestHeader, RequestSummary, SummariesRequest
 from meshinfer.wire.model_records import PRIVATE
 
 _MAX_RUNNING = 32

@@ -11,15 +11,18 @@ from starlette.types import ASGIApp, Message
 
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend
+from meshinfer.api.batch_needs import ModelsTest, NeedingBatch
 from meshinfer.api.errors import meshinfer_error_in
 from meshinfer.api.http.budget import RequestBudget
 from meshinfer.api.naming.model_lookup import known_model
 from meshinfer.api.security.access import ApiRole
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.display import batch_name
+from meshinfer.base.errors import MeshinferError, PeerLost
 from meshinfer.extras.batches.api.job import LINES_AT_ONCE, BatchJob
+from meshinfer.extras.batches.api.objects import batch_as_seen, models_needed_by
 from meshinfer.jobs.ownership import DataRights
 from meshinfer.jobs.requests import DetachedRequests, JournalWriter
-from meshinfer.wire.detached import RequestHeader
+from meshinfer.wire.detached import RequestHeader, RequestSummary
 from meshinfer.wire.records import BATCH_PRIORITY
 
 log = logging.getLogger(__name__)
@@ -52,6 +55,18 @@ class BatchWorker:
         """Always true: no client reads a batch's events, so any version may replace another."""
         del one, other
         return True
+
+    async def batches_with(self, matches: ModelsTest) -> list[NeedingBatch]:
+        """Implements `api.batch_needs.BatchNeeds.find`."""
+        summaries: list[RequestSummary] = []
+        with suppress(PeerLost):  # this node has just started, and has not met the others yet
+            summaries = await self._requests.listed("", DataRights.PROGRESS)
+        needing = (each for each in summaries if matches(models_needed_by(each)))
+        batches = (batch_as_seen(each, self._requests.rights(each.header, "")) for each in needing)
+        return [
+            {"batch_id": each["id"], "name": batch_name(each), "command": f"meshinfer batch cancel {each['id']}"}
+            for each in batches
+        ]
 
     def _on_battery(self, model_id: str) -> str:
         cards = self._backend.topology().by_id

@@ -9,18 +9,17 @@ A reference of a few bytes can stand for a large file, so the limits apply to a 
 from __future__ import annotations
 
 import base64
-import re
 import sys
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import trio
 
+from meshinfer.api.documents import DocumentRequest, documents_in
 from meshinfer.api.errors import BadParameter, drop_tracebacks
-from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.api.http.key_turns import KeyTurns
 from meshinfer.api.images.parts import (
     LIMIT,
@@ -29,7 +28,6 @@ from meshinfer.api.images.parts import (
     ImageSource,
     Messages,
     UnreadablePart,
-    attachments_in,
     joined,
     question_parts,
     with_notes,
@@ -37,14 +35,13 @@ from meshinfer.api.images.parts import (
 from meshinfer.api.images.reader import source_digest
 from meshinfer.base.errors import BadInput, MeshinferError, NotFound
 from meshinfer.base.units import MIB, format_bytes
-from meshinfer.extras.documents.document import MAX_CHARACTERS, Document, quoted
+from meshinfer.extras.documents.document import MAX_CHARACTERS, Document
 from meshinfer.extras.documents.process import DocumentProcess
+from meshinfer.text.quoting import quoted
 
 _CACHE_BYTES = 64 * MIB
 """Size of the cache of documents: the text of 20,000 pages, or 200 scanned ones."""
 _CACHED_DOCUMENTS = 1024
-_TIFF = re.compile(r"\s*(data:[^,]{0,256},)?(SUkqA|TU0AK)")
-"""The start of a TIFF file in base64. Such an image may have several pages, so it is read as a document."""
 _MOST_DOCUMENTS, _MOST_FILE_BYTES = 1024, 1024 * MIB
 """Limits for the number and total size of one request's distinct documents.
 
@@ -57,20 +54,6 @@ _StoredFile = Callable[[str, str], Awaitable[tuple[str, bytes]]]
 """Takes a file's id and the id of a client's key, and returns the file's name and content. Raises NotFound."""
 _FindFile = Callable[[str, str], Awaitable[tuple[str, int]]]
 """As `_StoredFile`, but returns the size in place of the content."""
-
-
-@dataclass(frozen=True, slots=True)
-class DocumentRequest:
-    """Who asks for a document, and for which kind of model."""
-
-    client_key_id: str
-    with_pictures: bool
-    may_cache: bool = True
-    account: RequestAccount = NO_ACCOUNT
-    pages: str = ""
-    """The selected pages, slides or sheets, such as `1-5,8`. Empty for all."""
-    may_omit: bool = False
-    """Whether earlier documents may become placeholders if later ones use up the limits for a request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,11 +234,6 @@ class DocumentReader:
         if self._stored_file is None:
             raise NotFound("this node stores no files", do="send the file as base64")
         return await self._stored_file(file_id, key_id)
-
-
-def documents_in(messages: Messages) -> Iterator[DocumentSource | ImageSource]:
-    """The documents, and the images that may have several pages."""
-    return (part for part in attachments_in(messages) if isinstance(part, DocumentSource) or _TIFF.match(part.data))
 
 
 def _content(attached: _Attached, source: DocumentSource | ImageSource) -> Content:

@@ -10,6 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
+from meshinfer.api.documents import DocumentRequest
 from meshinfer.api.errors import BodyTooLarge
 from meshinfer.api.http.body import read_body
 from meshinfer.api.http.budget import account_of
@@ -18,7 +19,7 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.units import format_bytes
-from meshinfer.extras.documents.api.reader import DocumentReader, DocumentRequest
+from meshinfer.extras.documents.api.reader import DocumentReader
 from meshinfer.extras.documents.beginnings import beginnings, exact_choice
 from meshinfer.extras.documents.document import MAX_FILE_BYTES, Document, too_large
 

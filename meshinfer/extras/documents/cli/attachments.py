@@ -18,7 +18,8 @@ from meshinfer.base.errors import BadInput
 from meshinfer.cli.agents.agent_lookup import model_capabilities
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.output.terminal import warn
-from meshinfer.extras.documents.document import MAX_FILE_BYTES, Document, quoted
+from meshinfer.extras.documents.document import MAX_FILE_BYTES, Document
+from meshinfer.text.quoting import quoted
 
 if TYPE_CHECKING:
     from meshinfer.extras.documents.process import DocumentProcess

@@ -13,7 +13,7 @@ from meshinfer.cli.agent_client import post
 from meshinfer.cli.conversation.streaming import Dials, Message
 from meshinfer.extras.documents.beginnings import beginnings
 from meshinfer.extras.documents.cli.attachments import STANDARD_INPUT, AttachedFile, has_vision
-from meshinfer.extras.documents.document import holds_document
+from meshinfer.text.quoting import holds_document
 
 _RESPONSE_TOKENS = 2048
 """Tokens that the suggested page range leaves free for the response, but at most a quarter of the context."""

@@ -14,10 +14,10 @@ from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.extras.simulator.cards import node_card
 from meshinfer.machine import gpu_nodes
-from meshinfer.machine.device_faults import MLX_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
 from meshinfer.machine.device_trials import BAN_SECONDS, DeviceTrials, run_trial
 from meshinfer.models import engine_jobs
 from meshinfer.models.engine_crashes import START_TRIES, crash_error, unexpected_error
+from meshinfer.seats.device_faults import MLX_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
 from meshinfer.system.hardware import nvidia
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 

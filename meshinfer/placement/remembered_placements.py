@@ -1,8 +1,6 @@
-"""Stores the placement that a user last chose for each model, so that `moves.to_chosen` can restore it.
+"""Remembers where each model ran last, and where a user chose to run it.
 
-Every node stores the choices, because the node that received the load command may later be absent. Connected nodes
-exchange their choices, and the newest wins. A tombstone replaces the choice when the user unloads the model, or lets
-the planner choose a new placement.
+Every node stores both, because any may be elected to plan, and the node that received a command may later be absent.
 """
 
 from __future__ import annotations
@@ -28,10 +26,63 @@ from meshinfer.wire.messages import CHOICE, ChosenPlacement, Place
 
 log = logging.getLogger(__name__)
 
-FILE_NAME = "chosen-placements"
+LAST_FILE, CHOSEN_FILE = "placements.json", "chosen-placements"
+MOST_MODELS = 64
+"""Maximum number of models remembered. It matches the limit on the models in a node's card.
+
+The model placed longest ago is dropped first.
+"""
 CALL_SECONDS = 5.0
 _FAILED_SECONDS = 2.0
 """Delay before sending the choices again to a node that did not reply."""
+
+
+class LastPlacements:
+    """The placements in which models were last ready, except those that a user fixed. `run` records them.
+
+    A model then gets the same layer split and context after an unload or a restart. The file is only a hint: without
+    it, plans still prefer the layers that nodes have stored.
+    """
+
+    def __init__(self, this_node: ThisNode) -> None:
+        self._this_node = this_node
+        self._path = this_node.settings.home / LAST_FILE
+        self._placements = {each.model_id: each for each in self._read() if each.is_whole}
+
+    def of(self, model_id: ModelId) -> Placement | None:
+        return self._placements.get(model_id)
+
+    async def run(self) -> None:
+        watch = self._this_node.mesh.changes()
+        while True:
+            if changed := self._changed():
+                others = [each for each in self._placements.items() if each[0] not in changed]
+                self._placements = dict([*others, *changed.items()][-MOST_MODELS:])
+                with trio.CancelScope(shield=True):  # finish the write even if the agent exits right after a load
+                    await self._write()
+            await watch.changed()
+
+    def _changed(self) -> dict[ModelId, Placement]:
+        ready = [each.placement for each in self._this_node.instances() if each.state == "ready"]
+        first = {each.model_id: each for each in sorted(ready, key=lambda each: -each.copy_depth)}
+        return {
+            model_id: each
+            for model_id, each in first.items()
+            if not (each.is_fixed or each.embedder or each.stands_in_for)
+            # Compare by `repr`, because `==` ignores the model's optional components and the needed context length.
+            and repr(each) != repr(self.of(model_id))
+        }
+
+    def _read(self) -> list[Placement]:
+        report = partial(log.info, "%s cannot be read, so models may get other cuts: %s", self._path)
+        return read_state(self._path, list[Placement], on_damage=report) or []
+
+    async def _write(self) -> None:
+        content = msgspec.json.format(msgspec.json.encode([each.to_json() for each in self._placements.values()]))
+        try:
+            await self._this_node.in_thread(partial(write_atomically, self._path, content))
+        except OSError as error:
+            log.warning("%s cannot be written, so a restart may move layers: %s", self._path, error)
 
 
 def _as_choice(placement: Placement) -> Placement:
@@ -39,11 +90,15 @@ def _as_choice(placement: Placement) -> Placement:
 
 
 class ChosenPlacements:
-    """This node's replica of the placement that a user last chose for each model."""
+    """This node's replica of the placement that a user last chose for each model. `moves.to_chosen` restores it.
+
+    Connected nodes exchange their choices, and the newest wins. A tombstone replaces the choice when the user unloads
+    the model, or lets the planner choose a new placement.
+    """
 
     def __init__(self, this_node: ThisNode, waits: NodeWaits) -> None:
         self._node, self._waits = this_node, waits
-        self._path = this_node.settings.home / FILE_NAME
+        self._path = this_node.settings.home / CHOSEN_FILE
         # If the file is unreadable, other nodes supply the choices.
         stored = read_state(self._path, list[ChosenPlacement], is_msgpack=True) or ()
         self.latest: dict[ModelId, ChosenPlacement] = {each.model_id: each for each in stored}

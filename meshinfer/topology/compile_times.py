@@ -1,0 +1,31 @@
+"""Extra time that timeouts allow on a GPU, which compiles its kernels on first use."""
+
+from __future__ import annotations
+
+from meshinfer.topology.card import NodeCard
+
+CUDA_COMPILE_SECONDS = 60.0
+"""Extra time allowed for a step on CUDA.
+
+MLX compiles each kernel on first use, in about 2 s, and one step may need twenty. Raising the allowance delays the
+detection of a step that hangs; it does not delay the detection of a dead or frozen process.
+"""
+GPU_FIRST_USE_SECONDS = 300.0
+"""Extra time allowed for loading, and for the first step of each shape, with CUDA or llama.cpp's GPUs.
+
+Such a step may compile many kernels. An RTX 50 even compiles llama.cpp's from PTX, of which a minute is reported for a
+small model. Raising it delays the detection of a first step that hangs; a request ends after 600 s without progress.
+"""
+_METAL_FIRST_USE_SECONDS = 15.0
+"""The same for MLX on a Mac, which compiles only fused kernels from source, and builds pipelines for the others."""
+
+
+def step_compile_seconds(node: NodeCard) -> float:
+    """The extra time that any step may take to compile kernels. Nonzero only on CUDA."""
+    return CUDA_COMPILE_SECONDS if node.has_discrete_gpu else 0.0
+
+
+def shape_compile_seconds(node: NodeCard) -> float:
+    """The extra time that MLX may take for the first step of a shape, which compiles its kernels."""
+    has_metal = not node.is_cpu and node.platform.startswith("Darwin")
+    return GPU_FIRST_USE_SECONDS if node.has_discrete_gpu else _METAL_FIRST_USE_SECONDS * has_metal
