@@ -21,8 +21,6 @@ void interleave_numbers(const Weights& w, const char* numbers, int from, int to,
   const int64_t pitch = w.groups() * bytes(F);
   const int repeats = w.group / section, groups = (to - from) / w.group;
   numbers += from / w.group * bytes(F);
-  const char* const next = numbers + PANEL_ROWS * pitch + from / w.group * bytes(F) * (PANEL_ROWS - 1);
-  for (int at = 0; at < groups * bytes(F) * PANEL_ROWS; at += 64) __builtin_prefetch(next + at, 0, 2);
   for (int first = 0; first < groups; first += 4 * IN_WORD)
     for (int part = 0; part < 2; ++part) {
       Words words[4];
@@ -41,13 +39,20 @@ struct AffineBlock : Block<SECTION, SECTION * BITS / 8 + 4 * FACTORS, FACTORS, f
   static constexpr int WORDS = SECTION * BITS / 32, STEP = 4 * (WORDS + FACTORS) * PANEL_ROWS;
   INLINE Floats factor() const { return load(this->factors(0)); }
 
-  // May read up to 15 bytes past the end of a row.
-  static void interleave(const Weights& w, int from, int to, char* __restrict panel, Prefetch& cursor) {
+  static void interleave_factors(const Weights& w, int from, int to, char* panel, int64_t step) {
     const auto numbers = w.format == Format::bf16  ? interleave_numbers<Format::bf16>
                          : w.format == Format::f16 ? interleave_numbers<Format::f16>
                          : w.is_fp4()              ? interleave_numbers<Format::fp4_scale>
                                                    : interleave_numbers<Format::f32>;
-    for (int i = 0; i < FACTORS; ++i) numbers(w, i ? w.biases : w.scales, from, to, SECTION, panel + 4 * i * PANEL_ROWS, STEP);
+    for (int i = 0; i < FACTORS; ++i) numbers(w, i ? w.biases : w.scales, from, to, SECTION, panel + 4 * i * PANEL_ROWS, step);
+  }
+
+  // May read up to 15 bytes past the end of a row.
+  static void interleave(const Weights& w, int from, int to, char* __restrict panel, Prefetch& cursor) {
+    const int size = PANEL_ROWS * bytes(w.format), next = w.groups() * size;
+    for (int at = from / w.group * size; at < to / w.group * size; at += 64)
+      for (const char* numbers : {w.scales, w.biases}) __builtin_prefetch(numbers + next + at, 0, 2);
+    interleave_factors(w, from, to, panel, STEP);
     Prefetch ahead = cursor;
     const int64_t pitch = w.pitch;
     const unsigned count = (to - from) * BITS / 32;
@@ -95,8 +100,76 @@ struct Rare : Affine<BITS, 32> {
   static constexpr int DIRECT_PLANES = 1;
 };
 
+// Sums each run of COUNT adjacent lanes, of all registers in order.
+template <int COUNT>
+INLINE inline Ints sums_of_runs(const Ints* parts) {
+  if constexpr (COUNT == 1) return parts[0];
+  else {
+    constexpr Words EVEN = by_lane([](int i) { return 2 * i; });
+    const Ints a = sums_of_runs<COUNT / 2>(parts), b = sums_of_runs<COUNT / 2>(parts + COUNT / 2);
+    return __builtin_shuffle(a, b, EVEN) + __builtin_shuffle(a, b, EVEN + 1);
+  }
+}
+
+// `QuantisedType::multiply_rows`, with exactly the results of `multiply_sections`. For one plane, interleaving the weights
+// would take longer than their product. So the rows are multiplied as they are, and only each section's sum is interleaved.
+template <int BITS, int SECTION>
+void multiply_rows(const Weights& w, const char* plane, char* scratch, Prefetch& cursor, float* out) {
+  using Type = Affine<BITS, SECTION>;
+  static constexpr Form F = Type::FORM;
+  constexpr int FIELDS = 8 / BITS, STEP = 8 * PANEL_ROWS;
+  constexpr Words EVEN = by_lane([](int i) { return 2 * i; });
+  const auto* const x = (const PlaneOf<F>*)plane;
+  const int sections = w.columns / SECTION;
+  char *const sums = scratch + w.columns, *const factors = sums + 4 * PANEL_ROWS * sections;
+  for (int s = 0; s < sections; ++s) std::memcpy(scratch + s * SECTION, x[s].words, SECTION);
+  Ints *const inputs = (Ints*)scratch, *const inputs_end = (Ints*)sums;
+  for (Ints* two = inputs; FIELDS == 2 && two < inputs_end; two += 2) {
+    const Ints a = two[0], b = two[1];
+    two[0] = __builtin_shuffle(a, b, EVEN), two[1] = __builtin_shuffle(a, b, EVEN + 1);
+  }
+  Type::interleave_factors(w, 0, w.columns, factors, STEP);
+
+  Prefetch ahead = cursor;
+  const char* at = w.values;
+  const Ints* in = inputs;
+  const int step = W * SECTION * bytes(w.format) / w.group;
+  for (int done = 0, next = PANEL_ROWS * w.groups() * bytes(w.format); done < PANEL_ROWS * sections; done += W, next += step) {
+    __builtin_prefetch(w.scales + next), __builtin_prefetch(w.biases + next);  // the next panel's
+    Ints parts[Type::WORDS];
+    unrolled<Type::WORDS>([&](int i) INLINE {
+      const Words word = load<Words>(at);
+      const Ints sum = BITS == 8 ? add_fours<F.is_signed>(Ints{}, word ^ EACH_BYTE * 128 * F.is_signed, in[0])
+                                 : add_fours(add_fours(Ints{}, field<4>(word, 0), in[0]), field<4>(word, 4), in[1]);
+      parts[i] = scaled_fours(sum, scale_for_fours(Ints{} + 1));
+      if ((i + Type::WORDS * done / W) % (Prefetch::BYTES / sizeof word) == 0) ahead.fetch();
+      at += sizeof word, in = in + FIELDS == inputs_end ? inputs : in + FIELDS;
+    });
+    store((float*)sums + done, (Floats)sums_of_runs<Type::WORDS>(parts));
+  }
+
+  Floats totals[2] = {};
+  for (int first = 0; first < sections; first += 4)
+    unrolled<2>([&](int part) INLINE {
+      Words four[4];
+      read_four_words(sums + 4 * (part * W * sections + first), 4 * sections, four);
+      for (int i = 0, s = first; i < 4 && s < sections; ++i, ++s) {
+        const Packed<Type> numbers(factors + s * STEP, 0, part);
+        totals[part] += floats((Ints)four[i]) * (numbers.factor() * x[s].scale);
+        totals[part] += numbers.minimum(0) * load<float>(x[s].sums);
+      }
+    });
+  store(out, totals[0]), store(out + W, totals[1]);
+}
+
 template <class Type>
 constexpr QuantisedType TYPE = kernels_for<Type>();
+
+template <int BITS, int SECTION>
+constexpr QuantisedType WITH_ROWS = [] {
+  QuantisedType type = kernels_for<Affine<BITS, SECTION>>();
+  return type.multiply_rows = multiply_rows<BITS, SECTION>, type;
+}();
 
 }  // namespace
 
@@ -107,10 +180,10 @@ const QuantisedType* affine_type(const Weights& w) {
     case 1: return &TYPE<Rare<1>>;
     case 2: return &TYPE<Rare<2>>;
     case 3: return is_long ? &TYPE<Affine<3, 64>> : &TYPE<Rare<3>>;
-    case 4: return is_long ? &TYPE<Affine<4, 64>> : &TYPE<Affine<4, 32>>;
+    case 4: return is_long ? &WITH_ROWS<4, 64> : &WITH_ROWS<4, 32>;
     case 5: return &TYPE<Rare<5>>;
     case 6: return &TYPE<Rare<6>>;
-    case 8: return is_long ? &TYPE<Affine<8, 64>> : &TYPE<Affine<8, 32>>;
+    case 8: return is_long ? &WITH_ROWS<8, 64> : &WITH_ROWS<8, 32>;
     default: return nullptr;
   }
 }

@@ -7,6 +7,8 @@ namespace {
 
 // Columns that pass through all stages together, so that their unpacked weights stay in the L1 cache.
 constexpr int PASS_COLUMNS = 512;
+// How many bytes the prefetches are ahead of a product. One stream goes into the L1 cache, which must hold them.
+constexpr int LEAD = 20'000, ONE_STREAM_LEAD = 12'000;
 
 // A thread's buffer for one purpose, aligned to cache lines.
 enum class For { panel, unpacked, totals, padding };
@@ -88,12 +90,20 @@ void QuantisedInputs::multiply(const Weights& all, int row, float* out, int64_t 
   const bool interleaves = !all.is_interleaved || rows < PANEL_ROWS,
              unpacks = planes_ > 2 * MOST_DIRECT_PLANES || !type.direct[std::min(planes_, MOST_DIRECT_PLANES) - 1];
   const Weights w = whole_panel(all, row);
+  if (planes_ == 1 && type.multiply_rows && w.pitch % sizeof(Words) == 0) {
+    const uint64_t lead = Prefetch::PREFERS_ONE_STREAM ? ONE_STREAM_LEAD : LEAD;
+    Prefetch ahead{((uint64_t)(all.values + row * w.pitch) + lead) << Prefetch::FRACTION_BITS, Prefetch::BYTES << Prefetch::FRACTION_BITS,
+                   Prefetch::PREFERS_ONE_STREAM};
+    float totals[PANEL_ROWS];
+    type.multiply_rows(w, rounded_.data(), scratch<For::panel>(w.columns + 12 * PANEL_ROWS * sections_), ahead, totals);
+    return (void)std::copy_n(totals, rows, out);
+  }
   const int pass = !interleaves && !unpacks && tiles == 1 ? sections_ : PASS_COLUMNS / type.section;
   const auto packed_bytes = [&](int64_t sections) { return sections * type.section / type.weights * type.bytes * PANEL_ROWS; };
 
   // While a panel is multiplied, as many later bytes are prefetched. Each stage takes a share, roughly by its time.
   const bool has_one_stream = Prefetch::PREFERS_ONE_STREAM && !interleaves && !unpacks && tiles == 1;
-  const int64_t size = PANEL_ROWS * w.pitch, lead = has_one_stream ? 12'000 : 20'000;
+  const int64_t size = PANEL_ROWS * w.pitch, lead = has_one_stream ? ONE_STREAM_LEAD : LEAD;
   const int64_t distance = (interleaves ? size : pass == sections_ ? 0 : packed_bytes(pass)) + lead;
   Prefetch ahead{(uint64_t)(all.values + row * w.pitch + distance) << Prefetch::FRACTION_BITS, 0, has_one_stream};
   const float times[] = {interleaves * 3.0f, !unpacks ? 0 : type.direct.back() ? 3.0f : 8.0f, planes_ + (unpacks ? 1 : 2.0f * tiles)};

@@ -10,6 +10,8 @@
 //   unpack       to bytes, if there are many inputs, or if the type is costly to read
 //   multiply     by one *tile* of planes after the other
 //
+// A decode step multiplies MLX's 4-bit and 8-bit rows without interleaving them (`multiply_rows`).
+//
 // Every path does the same arithmetic, so a row's result does not depend on the other rows.
 #pragma once
 #include <array>
@@ -25,7 +27,8 @@ constexpr int PANEL_ROWS = 2 * W;
 constexpr int MOST_PLANES = VECTOR_REGISTERS == 32 ? 8 : 6, MOST_DIRECT_PLANES = 4;
 
 // A cursor that prefetches weights from four pages at once. With one stream, a decode product is 7 to 25 % slower on
-// most processors. On Zen 5, one stream is up to 20 % faster, if the weights are multiplied as they are stored.
+// most processors. On Zen 5, one stream is faster if the weights are multiplied as they are stored. That processor
+// appears to drop prefetches: asking for each line three times raises one core's rate for Q6_K from 27 to 36 GB/s.
 struct Prefetch {
   static constexpr int BYTES = 4 * 64, FRACTION_BITS = 6;
 #if defined(__AVX512VNNI__)
@@ -38,7 +41,8 @@ struct Prefetch {
 
   __attribute__((always_inline)) void fetch() {
     if (has_one_stream) {
-      for (int line = 0; line < BYTES; line += 64) __builtin_prefetch((const char*)(at >> FRACTION_BITS) + line, 0, 3);
+      for (int behind : {0, 3500, 7000})
+        for (int line = 0; line < BYTES; line += 64) __builtin_prefetch((const char*)(at >> FRACTION_BITS) - behind + line, 0, 3);
     } else {
       const uint64_t quarter = at >> (FRACTION_BITS + 2);
       const char* const line = (const char*)((quarter & ~4095ull) * 3 + quarter);
@@ -74,6 +78,8 @@ struct QuantisedType {
   void (*dequantise)(const char* unpacked, int sections, int rows, float* to, int64_t stride);
   std::array<Kernel, MOST_DIRECT_PLANES> direct;  // by number of planes; null if the type is unpacked for those
   std::array<Kernel, MOST_PLANES> unpacked;
+  // Multiplies one plane by a panel's rows as they are stored, which must fill whole registers. Null for most types.
+  void (*multiply_rows)(const Weights&, const char* plane, char* scratch, Prefetch&, float* out) = nullptr;
 };
 
 // Each returns null for weights that are not quantised, or whose type has no reader.

@@ -199,7 +199,7 @@ static void test_products(int every) {
                                 : format == Format::fp4_scale       ? bits == 4 && group == 32
                                                                     : group >= 32;
             if (!exists || tried++ % every) continue;
-            const int columns = (rows > N ? 9 : 5) * group;  // a row ends in the middle of a register
+            const int columns = (rows > N ? 9 : rows > 1 ? 4 : 5) * group;  // an odd count can end in the middle of a register
             const Stored w(rows, columns, bits, group, format);
             const std::string name = std::to_string(count) + " inputs, " + std::to_string(rows) + " rows, " +
                                      std::to_string(bits) + " bits, groups of " + std::to_string(group) + ", format " +
