@@ -24,7 +24,7 @@ from meshinfer.base.units import GIB, format_bytes
 from meshinfer.jobs.database import CopyDatabase, JournalRow, SavedRows
 from meshinfer.jobs.journal import Journal, PartPool, ValuePart
 from meshinfer.jobs.ownership import with_known_laptop
-from meshinfer.jobs.store import MAX_COPIES, CopyStore, HolderState, RequestCopy
+from meshinfer.jobs.store import MAX_COPIES, CopyStore, FollowerState, RequestCopy
 from meshinfer.wire.detached import JournalUpdate, JournalVersion, RequestHeader
 
 log = logging.getLogger(__name__)
@@ -40,6 +40,7 @@ class _State:
     header: RequestHeader
     version: JournalVersion
     holders: tuple[NodeId, ...]
+    """The followers."""
     touched_at: float
     is_ended: bool
     mesh_id: str | None = None
@@ -82,7 +83,7 @@ class _DiskChanges:
 
 
 class _DiskPool(PartPool):
-    """A pool whose parts have no data. That of a new part stays in `unsaved` until it is written."""
+    """A pool that keeps the bytes of its parts on disk. A new part's bytes stay in `unsaved` until they are written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -237,7 +238,7 @@ class DiskStore(CopyStore):
             start, checksum = (old.mark.length, old.checksum) if old and old.mark.journal is journal else (0, 0)
             data = bytes(journal.data[start : journal.usable])
             checksum = zlib.crc32(data, checksum)
-            facts = copy.header, copy.version, tuple(copy.holders), copy.touched_at, journal.is_ended
+            facts = copy.header, copy.version, tuple(copy.followers), copy.touched_at, journal.is_ended
             state = _State(*facts, mesh_id, copy.is_own, journal.erased, checksum)
             rows.append(JournalRow(copy.request_id, msgspec.msgpack.encode(state), start, data))
             saved[copy.request_id] = _Saved(mark, checksum, frozenset(journal.parts))
@@ -245,7 +246,7 @@ class DiskStore(CopyStore):
         return rows, saved
 
     def write(self, changes: _DiskChanges) -> None:
-        """Blocks. Raises NoRoom if the disk is full or fails."""
+        """Write `changes` to the file, blocking. Raises NoRoom if the disk is full or fails."""
         database = self.database
         if database.refusal:
             raise NoRoom(database.refusal.what, do=database.refusal.do, reason="disk")
@@ -275,7 +276,7 @@ class DiskStore(CopyStore):
         return self.pool.parts.keys() - self._pool.unsaved.keys()
 
     def read(self, digests: Sequence[bytes]) -> dict[bytes, bytes]:
-        """The intact ones of these parts. Blocks. Raises NoRoom if the disk fails."""
+        """Read these parts from the file, blocking, and omit damaged ones. Raises NoRoom if the disk fails."""
         return self.database.read(digests)
 
     # --- loading --------------------------------------------------------------------------------
@@ -316,7 +317,7 @@ class DiskStore(CopyStore):
             return False
         header = with_known_laptop(state.header, state.version)
         copy = RequestCopy(header, state.version, journal, state.touched_at, is_origin=False, is_own=state.is_own)
-        copy.holders, copy.released = {node: HolderState() for node in state.holders}, journal.usable
+        copy.followers, copy.released = {node: FollowerState() for node in state.holders}, journal.usable
         if journal.usable == len(data):
             mark = _Mark(journal, len(data), copy.version, state.mesh_id, state.erased, state.header)
             self._saved[request_id] = _Saved(mark, zlib.crc32(data), frozenset(journal.parts))

@@ -13,7 +13,7 @@ _NO_NODE = NodeId("")
 
 class CopyPeer(NamedTuple):
     incarnation: int
-    may_be_deputy: bool
+    may_be_backup: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +32,16 @@ class CopyView:
     """Whether this node is being removed from the mesh."""
     is_resuming: bool = False
     has_met_peers: bool = True
-    """False while a node that has just started or woken up takes everybody for lost."""
+    """False just after a start or a wake, when live peers still look dead."""
 
 
 class CopyEffect(NamedTuple):
-    """Something to do for one copy.
+    """An action that the driver must perform on one copy.
 
     run            start a worker that resumes from the journal
     stop           stop its worker
-    changed        send it to its holders, and wake its readers
-    acknowledged   release what the holders have, and wake its readers
+    changed        send it to its followers, and wake its readers
+    acknowledged   commit what the followers have, and wake its readers
     dropped        stop its worker, and wake its readers
     """
 

@@ -1,20 +1,19 @@
-"""The journal of a detached request: everything that another node needs to serve and continue it. Pure.
+"""The replicated log of a detached request: everything that another node needs to serve and continue it. Pure.
 
-A journal is a sequence of frames that only grows, so a copy is brought up to date by appending bytes.
+A journal is an append-only sequence of frames, so a follower catches up by appending bytes.
 
-    values   large inputs and results, by name. The frame has only the digests of their `ValuePart`s, which journals share
-    step     a token, from which a new origin rebuilds the parsers and reopens the session
-    event    an event of the client's stream, as it is sent
-    fork     opens a fork: from this position on, another version of the journal may have different events
-    pass     closes all open forks, because a client is about to read this version beyond them
-    end      the last event, with the outcome
-    abort    this version has failed for every reader, whatever it has read
+    values      large inputs and results, by name. The frame has only the digests of their `ValuePart`s
+    step        a token, from which a new origin rebuilds the parsers and reopens the session
+    event       an event of the client's stream, as it is sent
+    fork        opens a fork: from this position on, another version of the journal may have different events
+    close fork  closes all open forks, because a client is about to read this version beyond them
+    end         the last event, with the outcome
+    abort       this version has failed for every reader, whatever it has read
 
-**Forks.** After a failover or a partition, two nodes may each continue a response, and a near tie between tokens can
-make their versions differ. A *fork* is the position where that may begin. A client resumes with only a position, which
-does not say which version it has read. So events beyond a fork are served only after a pass frame has closed the fork.
-A client that resumes beyond a fork that is still open must have read another version, and is refused. `reconcile`
-decides which of two versions is kept.
+**Forks.** After a failover or in a split brain, two origins may each continue a response, and a near tie between tokens
+can make their *versions* diverge. A client resumes with only a position, which does not say which version it has read.
+So a fork is closed before any event beyond it is served. A client that resumes beyond a fork that is still open must
+have read another version, and is refused. `reconcile` decides which of two versions is kept.
 """
 
 from __future__ import annotations
@@ -44,6 +43,8 @@ class Diverged(MeshinferError):
 
 
 class ValuePart(NamedTuple):
+    """A content-addressed chunk of a large value, such as a prompt or a file."""
+
     digest: bytes
     data: bytes
     """Empty if the part is on disk."""
@@ -68,7 +69,7 @@ def bytes_of(value: Value) -> bytes:
 
 
 class PartPool:
-    """The parts of all journals of a node. The turns of a conversation share the parts of its history."""
+    """The reference-counted parts of a node's journals, so that the turns of a conversation store its history once."""
 
     def __init__(self) -> None:
         self.parts: dict[bytes, ValuePart] = {}
@@ -95,7 +96,7 @@ class _Kind(IntEnum):
     STEP = 2
     EVENT = 3
     FORK = 4
-    PASS = 5
+    CLOSE_FORK = 5
     COMPLETE = 6
     FAILED = 7
     CANCELLED = 8
@@ -112,7 +113,7 @@ class Fork(NamedTuple):
     position: int
     """The number of events that all versions share."""
     is_takeover: bool
-    """True: this version lacks what an earlier origin wrote. False: a holder was cut off, and may have taken over."""
+    """True: this origin took over, and may lack the old one's last events. False: a lost follower may take over."""
 
 
 _HEAD = struct.Struct(">BI")
@@ -126,7 +127,7 @@ _END_KINDS = {outcome: kind for kind, outcome in _OUTCOMES.items()}
 
 
 class Journal:
-    """One copy of a journal. The origin appends frames, and a holder receives bytes.
+    """One copy of a journal. The origin appends frames, and a follower receives bytes.
 
     `pool` stores the parts of all journals. `account` is a second pool that only measures one client key's usage.
     """
@@ -134,22 +135,22 @@ class Journal:
     def __init__(self, pool: PartPool, account: PartPool | None = None) -> None:
         self.data = bytearray()
         self.usable = 0
-        """The end of the last whole frame whose parts have arrived. The fields below describe the frames up to it."""
+        """The applied offset: the end of the last frame that has arrived with its parts. Later frames have no effect."""
         self.values: dict[str, tuple[Value, ...]] = {}
         self.parts: dict[bytes, ValuePart] = {}
         self.part_bytes = 0
         self.fork: Fork | None = None
         """The earliest open fork. No client has read this version beyond it."""
-        self.passed_at = 0
-        """The byte offset after the last pass frame, which closed the forks before it."""
+        self.fork_closed_at = 0
+        """The byte offset after the last frame that closed a fork."""
         self.outcome: RequestOutcome | None = None
         self.abort: MeshinferError | None = None
         self.is_lost = False
-        """Whether the abort also holds for all other versions, because two of them were read."""
+        """Whether the abort applies to every version, because clients have read two that diverge."""
         self.missing: dict[bytes, None] = {}
-        """The parts for which the next frame waits."""
+        """The digests of the parts that must arrive before the next frame can be applied."""
         self.erased = frozenset[int]()
-        """The indices in the lists of values that `erase` has emptied."""
+        """Which of a batch's result files were deleted, as indices into `RESULT_FILES`."""
         self.is_closed = False
         self._pool, self._account, self._reserved_bytes = pool, account or PartPool(), 0
         self._kept: set[str] = set()
@@ -159,7 +160,7 @@ class Journal:
 
     @property
     def has_result(self) -> bool:
-        """Whether the request has ended without a failure. Such a version prevails over a running one."""
+        """Whether the request has ended without a failure. In a conflict, such a version beats a running one."""
         return self.is_ended and self.outcome != "failed" and self.abort is None
 
     @property
@@ -208,9 +209,9 @@ class Journal:
     def add_fork(self, fork: Fork) -> None:
         self._append(_Kind.FORK, _FORK.pack(*fork))
 
-    def pass_fork(self) -> None:
+    def close_fork(self) -> None:
         if self.fork:
-            self._append(_Kind.PASS, b"")
+            self._append(_Kind.CLOSE_FORK, b"")
 
     def end(self, outcome: RequestOutcome, event: bytes = b"") -> None:
         self._append(_END_KINDS[outcome], event)
@@ -219,7 +220,7 @@ class Journal:
         self._append(_Kind.ABORT, msgspec.msgpack.encode((is_lost, isinstance(error, Diverged), error.what, error.do)))
 
     def drop_unusable(self) -> None:
-        """Cut off an incomplete frame, so that this node can append its own."""
+        """Truncate the journal to its applied frames, so that this node can append its own."""
         self._grow(self.usable - len(self.data))
         del self.data[self.usable :]
         self.missing = {}
@@ -227,12 +228,12 @@ class Journal:
     def _append(self, kind: int, payload: bytes) -> None:
         self.receive(len(self.data), _HEAD.pack(kind, len(payload)) + payload)
 
-    # --- a holder -------------------------------------------------------------------------------
+    # --- a follower -------------------------------------------------------------------------------
 
     def receive(self, offset: int, data: bytes, parts: Iterable[bytes] = (), *, is_ended: bool = False) -> None:
         """Append the new bytes of `data`, which begins at `offset`. If that leaves a gap, it is ignored.
 
-        With `is_ended`, the origin has freed the values that are not kept, so they are not awaited.
+        `is_ended` says that the origin has freed the request's temporary values, so their parts will never arrive.
 
         Raises:
             ProtocolError: a frame is invalid.
@@ -253,10 +254,7 @@ class Journal:
                 raise ProtocolError(f"not a valid journal: {error}") from error
 
     def erase(self, position: int) -> None:
-        """Free the value at `position` in each list of values that outlives the request, such as a batch's results.
-
-        The same position is also freed in frames that arrive later.
-        """
+        """Free a batch's deleted result file, `RESULT_FILES[position]`, also in frames that arrive later."""
         self.erased |= {position}
         for name in self._kept:
             self.values[name] = tuple(() if at == position else each for at, each in enumerate(self.values[name]))
@@ -294,8 +292,8 @@ class Journal:
             new = Fork(*_FORK.unpack(self._payload(start)))
             old = self.fork or new
             self.fork = Fork(min(old.position, new.position), old.is_takeover or new.is_takeover)
-        elif kind == _Kind.PASS:
-            self.fork, self.passed_at = None, end
+        elif kind == _Kind.CLOSE_FORK:
+            self.fork, self.fork_closed_at = None, end
         elif kind == _Kind.ABORT:
             fields = msgspec.msgpack.decode(self._payload(start), type=tuple[bool, bool, str, str])
             self.is_lost, has_diverged, what, do = fields
@@ -343,19 +341,19 @@ class Journal:
 def reconcile(
     own: Journal, served: int, later: Journal, is_same: _IsSameEvent
 ) -> Literal["adopt", "keep", "keep read", "diverged"]:
-    """Decide between a node's copy and a version with a later epoch, as after a partition or a suspension.
+    """Resolve a split brain: choose between this node's copy and a version with a later epoch.
 
     `served` is the number of events that this node's readers have received. The first row that applies decides:
 
         the versions                                                     result
         ───────────────────────────────────────────────────────────────  ─────────────────────────────
-        one says that the request is lost                                that one stays
+        one was aborted for every version (`is_lost`)                    that one wins
         differ in served events, and the later one has readers too       diverged
         differ in served events, or the later one lacks some of them     keep read
         differ, and the later one has readers                            adopt
         otherwise                                                        the one that has come further
 
-    To keep its copy, the node takes over with a still later epoch.
+    To keep its copy, the node takes over with a still later epoch. `keep read` also closes the copy's fork.
     """
     if later.is_lost or own.is_lost:
         return "adopt" if later.is_lost else "keep"

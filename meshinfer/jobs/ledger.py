@@ -1,15 +1,14 @@
-"""Decides which copies a node holds, who their deputies are, and when the node takes one over. Pure.
+"""The replication state machine: which copies a node keeps, who follows them, and when the node takes over. Pure.
 
-    client ──▶ origin ──▶ instance       runs the request, and writes its journal
+    client ──▶ origin ──▶ instance       the primary: it runs the request, and writes its journal
        ╎         │ journal (`outboxes`)
        ╎         ▼
-       ╰╌╌╌╌▶ holders                    the deputy, and every node at which a client has read the request
+       ╰╌╌╌╌▶ followers                  the backup, and every node at which a client has read the request
 
-The *deputy* keeps the backup copy. It is the first other laptop by rendezvous hashing of the request's id. A client
-always reads the copy on its own node, which thereby becomes a holder. When the origin is lost, leaves or restarts, the
-holders compare their copies. The one with the most advanced copy takes over with the next epoch, and chooses a new
-deputy. Requests that have ended are treated alike, so their copies are restored too. If two origins meet after a
-partition, `journal.reconcile` decides.
+A request's *backup* is the follower that the origin chooses: the first other laptop by rendezvous hashing of the id. A
+client always reads the copy on its own node, which thereby becomes a follower. When the origin is lost, leaves or
+restarts, the follower with the most advanced copy takes over with the next epoch, and chooses a new backup. Ended
+requests regain their second copy in the same way. There is no quorum, so `journal.reconcile` resolves split brains.
 
 Each method is an event. It changes the store, and queues `effects`, which the driver carries out before the next event.
 """
@@ -25,11 +24,11 @@ from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.jobs.effects import CopyEffect, CopyPeer, CopyView, LedgerEffect, SendJournal, SendTombstones
 from meshinfer.jobs.journal import Diverged, Fork, Journal, reconcile
 from meshinfer.jobs.privacy import CopyPrivacy
-from meshinfer.jobs.store import CopyStore, HolderState, RequestCopy
+from meshinfer.jobs.store import CopyStore, FollowerState, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones, name_of
 from meshinfer.node.election import elect
 from meshinfer.wire.detached import (
-    MAX_HOLDERS,
+    MAX_FOLLOWERS,
     HeldCopy,
     JournalAck,
     JournalUpdate,
@@ -43,7 +42,7 @@ from meshinfer.wire.detached import (
 from meshinfer.wire.requests import Waiting
 
 WAVE = 8
-"""Number of nodes that are asked for a copy at once. In a large mesh, the deputy is among the first."""
+"""Number of nodes that are asked for a copy at once. In a large mesh, the backup is among the first."""
 ARRIVAL_SECONDS = 60.0
 """A partly received copy is dropped after this long without an update, because its origin must have dropped it."""
 _RETURN_SECONDS = 60.0
@@ -61,18 +60,18 @@ class CopyLedger:
         self.effects = deque[LedgerEffect]()
         self.peers: Mapping[NodeId, CopyPeer] = {}
         self.incoming: dict[str, tuple[RequestCopy, int]] = {}
-        """Versions that are still arriving, each with the length at which it is complete enough to use."""
+        """Versions that are still catching up, each with the offset at which it may enter the store."""
         self.uploads: dict[Journal, RequestHeader] = {}
         """The journals that hold the parts of uploads in progress."""
         self.unconfirmed: dict[str, RequestCopy] = {}
-        """The copies whose origin may be lost or outdated. The driver asks their holders, and calls `settle`."""
+        """The copies whose origin may be lost or outdated. The driver asks their followers, and calls `settle`."""
         self._handed_over: set[str] = set()
-        """During this node's removal: the ids of the owner's copies that another laptop is known to have."""
+        """During this node's removal: the ids of the owner's requests that another laptop has confirmed."""
 
     # --- the origin -----------------------------------------------------------------------------
 
     def open(self, header: RequestHeader, view: CopyView, *, is_copied: bool) -> RequestCopy:
-        """Add a request of this node's client."""
+        """Create the first epoch of a new request, with this node as its origin."""
         if old := self.store.get(header.request_id):
             self.drop(old)
         header = replace(header, laptop_id="" if header.client_key_id else view.node_id)
@@ -80,9 +79,11 @@ class CopyLedger:
         copy = RequestCopy(header, version, journal, view.wall_time, is_origin=True, is_copied=is_copied)
         copy.is_own = not header.client_key_id
         self.store.add(copy)
-        self._choose_deputy(copy, view)
-        for holder in copy.holders.values():
-            holder.is_current = header.unread_seconds > 0  # a running request's id waits for its copy
+        self._choose_backup(copy, view)
+        for follower in copy.followers.values():
+            follower.is_in_sync = (
+                header.unread_seconds > 0
+            )  # a client gets a running request's id only once it is replicated
         self.effects.append("copies")
         return copy
 
@@ -91,56 +92,60 @@ class CopyLedger:
         if ack.is_read:
             copy.read_at = view.now
         for node in ack.unlisted:
-            if node != view.node_id and node not in copy.holders and len(copy.holders) < MAX_HOLDERS:
-                self._add_holder(copy, node)
+            if node != view.node_id and node not in copy.followers and len(copy.followers) < MAX_FOLLOWERS:
+                self._add_follower(copy, node)
                 self.effects.append(SendJournal(copy, node, is_urgent=False))
         if ack.status == "outdated":
             self.seek_origin(copy)
         elif ack.status != "held":
-            self._choose_deputy(copy, view)
+            self._choose_backup(copy, view)
             self.effects.append("refusals")
         if ack.status != "held" or (ack.passes_fork and copy.journal.fork) or ack.is_cancelled > copy.is_cancelled:
-            copy.passes_fork |= ack.passes_fork
+            copy.wants_fork_closed |= ack.passes_fork
             copy.is_cancelled |= ack.is_cancelled
             self.effects.append(CopyEffect("changed", copy))
         else:
             self.effects.append(CopyEffect("acknowledged", copy))
 
     def is_copied(self, copy: RequestCopy, length: int) -> bool:
-        """Whether a holder has the journal's first `length` bytes, or no holder can receive them at present."""
-        live = [each for node, each in copy.holders.items() if node in self.peers and not each.is_refusing]
+        """Whether a follower has the journal's first `length` bytes, or no follower can receive them at present."""
+        live = [each for node, each in copy.followers.items() if node in self.peers and not each.is_refusing]
         return not (live and copy.is_origin) or any(each.usable >= length for each in live)
 
     def is_undisputed(self, copy: RequestCopy) -> bool:
-        """Whether this node is the origin, and has no sign that another version may prevail."""
-        live = (each for node, each in copy.holders.items() if node in self.peers and not each.is_refusing)
+        """Whether this node is the origin, and sees no sign of a split brain."""
+        live = (each for node, each in copy.followers.items() if node in self.peers and not each.is_refusing)
         is_questioned = copy.request_id in self.unconfirmed or copy.request_id in self.incoming
         return copy.is_origin and not is_questioned and (copy.journal.has_result or all(each.usable for each in live))
 
     def refused_copies(self) -> list[RequestCopy]:
-        """The requests that have no second copy, because every laptop that could be their deputy has refused one."""
-        deputies = self._deputies()
+        """The requests that have no second copy, because every laptop that could be their backup has refused one."""
+        backups = self._backups()
 
         def is_refused(copy: RequestCopy) -> bool:
-            refusing = {node for node, each in copy.holders.items() if each.is_refusing}
-            has_second = any(node in self.peers or copy.holders[node].usable for node in copy.holders.keys() - refusing)
-            return copy.is_origin and not has_second and not deputies.isdisjoint(refusing)
+            refusing = {node for node, each in copy.followers.items() if each.is_refusing}
+            has_second = any(
+                node in self.peers or copy.followers[node].usable for node in copy.followers.keys() - refusing
+            )
+            return copy.is_origin and not has_second and not backups.isdisjoint(refusing)
 
         return list(filter(is_refused, self.store))
 
     def offer_again(self, copy: RequestCopy) -> None:
-        for holder in copy.holders.values():
-            holder.is_refusing = False
+        for follower in copy.followers.values():
+            follower.is_refusing = False
         self.effects.append(SendJournal(copy))
 
     def may_return(self, copy: RequestCopy, view: CopyView) -> bool:
-        """Whether the version from which this aborted copy has diverged may still be running on an absent holder."""
-        absent = {*copy.holders, *(() if copy.is_origin else (copy.version.origin,))} - self.peers.keys() - view.hung_up
+        """Whether an unreachable node may still have the version that a client of this diverged copy was reading."""
+        absent = (
+            {*copy.followers, *(() if copy.is_origin else (copy.version.origin,))} - self.peers.keys() - view.hung_up
+        )
         is_open = isinstance(copy.journal.abort, Diverged) and not copy.journal.is_lost
         return is_open and bool(absent) and view.wall_time < copy.touched_at + _RETURN_SECONDS
 
     def diverge(self, copy: RequestCopy, view: CopyView, *, is_lost: bool = False) -> None:
-        """Abort this version. Otherwise a reader could close its fork, and readers of other versions go undetected."""
+        """Abort this version, since a client has read another. Closing its fork would hide further such clients."""
         what = "the response was continued on another laptop, which lacked the part already sent"
         copy.journal.drop_unusable()
         copy.journal.fail(Diverged(what, do="send the request again"), is_lost=is_lost)
@@ -149,23 +154,27 @@ class CopyLedger:
         if not copy.is_origin:
             self._take_over(copy, copy.version.epoch, view)
 
-    def _deputies(self) -> set[NodeId]:
-        return {node for node, peer in self.peers.items() if peer.may_be_deputy}
+    def _backups(self) -> set[NodeId]:
+        return {node for node, peer in self.peers.items() if peer.may_be_backup}
 
-    def _choose_deputy(self, copy: RequestCopy, view: CopyView) -> None:
-        willing = self._deputies() - {node for node, holder in copy.holders.items() if holder.is_refusing}
-        if copy.is_copied and willing and willing.isdisjoint(copy.holders):
-            self._add_holder(copy, elect(copy.request_id, willing - view.unresponsive or willing)[0])
+    def _choose_backup(self, copy: RequestCopy, view: CopyView) -> None:
+        willing = self._backups() - {node for node, follower in copy.followers.items() if follower.is_refusing}
+        if copy.is_copied and willing and willing.isdisjoint(copy.followers):
+            self._add_follower(copy, elect(copy.request_id, willing - view.unresponsive or willing)[0])
 
-    def _add_holder(self, copy: RequestCopy, node: NodeId) -> None:
-        if node not in copy.holders and len(copy.holders) >= MAX_HOLDERS:
-            del copy.holders[min(copy.holders, key=lambda each: (each in self.peers, copy.holders[each].is_current))]
-        copy.holders.setdefault(node, HolderState()).is_refusing = False
+    def _add_follower(self, copy: RequestCopy, node: NodeId) -> None:
+        if node not in copy.followers and len(copy.followers) >= MAX_FOLLOWERS:
+            del copy.followers[
+                min(copy.followers, key=lambda each: (each in self.peers, copy.followers[each].is_in_sync))
+            ]
+        copy.followers.setdefault(node, FollowerState()).is_refusing = False
 
     def _take_over(self, copy: RequestCopy, epoch: int, view: CopyView, others: Iterable[NodeId] = ()) -> None:
         journal = copy.journal
-        nodes = dict.fromkeys((*others, copy.version.origin, *copy.holders, *sorted(copy.unlisted)))
-        copy.holders = {node: HolderState() for node in [each for each in nodes if each != view.node_id][:MAX_HOLDERS]}
+        nodes = dict.fromkeys((*others, copy.version.origin, *copy.followers, *sorted(copy.unlisted)))
+        copy.followers = {
+            node: FollowerState() for node in [each for each in nodes if each != view.node_id][:MAX_FOLLOWERS]
+        }
         copy.version = JournalVersion(epoch + 1, view.node_id, view.incarnation)
         copy.is_origin, copy.has_resigned, copy.successor = True, False, None
         self.unconfirmed.pop(copy.request_id, None)
@@ -173,10 +182,10 @@ class CopyLedger:
         if not journal.is_ended:
             journal.add_fork(Fork(journal.events, is_takeover=True))
             self.effects.append(CopyEffect("run", copy))
-        self._choose_deputy(copy, view)
+        self._choose_backup(copy, view)
         self.effects.append(CopyEffect("changed", copy))
 
-    # --- a holder -------------------------------------------------------------------------------
+    # --- a follower -------------------------------------------------------------------------------
 
     def receive(
         self,
@@ -190,8 +199,7 @@ class CopyLedger:
     ) -> JournalAck:
         """Apply a journal update from `peer`, and return its acknowledgement.
 
-        `is_awaited` says that a client of this node is waiting for the copy, and `is_writable` that the storage has
-        room.
+        `is_awaited`: a client of this node is waiting for the copy. `is_writable`: the storage has room.
         """
         header, own = update.header, self.store.get(update.header.request_id)
         if tombstone := self.tombstones.covering(header):
@@ -205,7 +213,7 @@ class CopyLedger:
             own.learn_laptop(header.laptop_id)
         if any(each and each.version > update.version for each in (own, incoming)):
             if own and own.is_origin:
-                self._add_holder(own, peer)
+                self._add_follower(own, peer)
                 self.effects.append(SendJournal(own, peer))
             return JournalAck("outdated")
         copy = next((each for each in (own, incoming) if each and each.version == update.version), None)
@@ -224,7 +232,7 @@ class CopyLedger:
             self.effects.append("copies")
         copy.journal.receive(update.offset, update.data, update.parts, is_ended=update.is_ended)
         copy.touched_at, copy.heard_at, copy.waiting = view.wall_time - update.age_seconds, view.now, update.waiting
-        copy.holders = {node: HolderState() for node in update.holders if node != view.node_id}
+        copy.followers = {node: FollowerState() for node in update.holders if node != view.node_id}
         if copy is not own and self.store.is_overfull and not self.store.admits(update.size_bytes, ""):
             self._drop_incoming(header.request_id)  # it would displace a running request
             return _FULL
@@ -249,8 +257,8 @@ class CopyLedger:
     def _refuse(self, peer: NodeId, update: JournalUpdate, view: CopyView) -> JournalAck:
         """Refuse an update for lack of room.
 
-        If this node is the origin of an older version, the request now has two origins. This node then stops its
-        version and treats `peer` as the origin, unless its version has a result and the peer's is still running.
+        If this node is the origin of an older epoch, the request has a split brain. This node then steps down in favour
+        of `peer`, unless its own version has a result and the peer's is still running.
         """
         self._drop_incoming(update.header.request_id)
         own = self.store.get(update.header.request_id)
@@ -279,7 +287,7 @@ class CopyLedger:
         return self._refuse(peer, update, view)
 
     def _accept(self, later: RequestCopy, view: CopyView) -> RequestCopy:
-        """Add a version that has arrived, or reconcile it with this node's copy. Returns the copy in the store."""
+        """Add a version that has caught up, or reconcile it with this node's copy. Returns the copy in the store."""
         del self.incoming[later.request_id]
         if (own := self.store.get(later.request_id)) is None:
             self.store.add(later)
@@ -288,18 +296,18 @@ class CopyLedger:
         if decision == "adopt":
             self.effects.append(CopyEffect("stop", own))
             own.journal.close()
-            own.unlisted = {own.version.origin, *own.holders} - {view.node_id, later.version.origin, *later.holders}
-            own.version, own.journal, own.holders, own.released = later.version, later.journal, later.holders, 0
+            own.unlisted = {own.version.origin, *own.followers} - {view.node_id, later.version.origin, *later.followers}
+            own.version, own.journal, own.followers, own.released = later.version, later.journal, later.followers, 0
             own.touched_at, own.heard_at, own.waiting = later.touched_at, later.heard_at, later.waiting
             own.is_origin, own.successor = False, None
             self.unconfirmed.pop(own.request_id, None)
             return own
         later.journal.close()
-        own.passes_fork |= decision == "keep read"
+        own.wants_fork_closed |= decision == "keep read"
         if decision == "diverged":
             own.is_origin = True
             self.diverge(own, view, is_lost=True)
-        self._take_over(own, later.version.epoch, view, (later.version.origin, *later.holders))
+        self._take_over(own, later.version.epoch, view, (later.version.origin, *later.followers))
         return own
 
     def restored(self, copy: RequestCopy) -> None:
@@ -320,10 +328,10 @@ class CopyLedger:
         """Handle a query from `peer`, which wants the copy or is looking for its origin.
 
         An origin replies with `can_take_over` only once it has saved the copy, because a node that is being removed
-        then gives up its own.
+        then deletes its own copy.
         """
         if copy.is_origin:
-            self._add_holder(copy, peer)
+            self._add_follower(copy, peer)
             self.effects.append(SendJournal(copy, peer))
         else:
             self.seek_origin(copy)
@@ -332,13 +340,13 @@ class CopyLedger:
         return HeldCopy(copy.header.request_id, copy.version, copy.journal.usable, is_origin, is_staying)
 
     def seek_origin(self, copy: RequestCopy) -> None:
-        is_outdated = any(each.is_refusing for each in copy.holders.values())
+        is_outdated = any(each.is_refusing for each in copy.followers.values())
         if (is_outdated or not copy.is_origin) and copy.request_id not in self.unconfirmed and not copy.is_dropped:
             self.unconfirmed[copy.request_id] = copy
             self.effects.append("unconfirmed")
 
     def latest(self, summaries: Iterable[RequestSummary], privacy: CopyPrivacy) -> list[RequestSummary]:
-        """For each request, the summary of the version that will prevail, by the same order as in `reconcile`.
+        """For each request, the summary of the version that `reconcile` will keep.
 
         A node that has just returned may still have deleted requests, or a later epoch of one that has ended elsewhere.
         """
@@ -349,18 +357,18 @@ class CopyLedger:
         return list({each.header.request_id: each for each in ordered}.values())
 
     def nodes_to_ask(self, copy: RequestCopy) -> set[NodeId]:
-        return set(self.peers) if len(self.peers) <= WAVE else self.peers.keys() & {copy.origin, *copy.holders}
+        return set(self.peers) if len(self.peers) <= WAVE else self.peers.keys() & {copy.origin, *copy.followers}
 
     def settle(
         self, copy: RequestCopy, others: Mapping[NodeId, HeldCopy], view: CopyView, *, is_origin_silent: bool
     ) -> None:
-        """Take over an unconfirmed copy if the nodes that were asked have neither an origin nor a better copy."""
+        """Hold the election for an unconfirmed copy: take over unless `others` has an origin or a more advanced copy."""
         origins = {node for node, each in others.items() if each.is_origin and each.version >= copy.version}
         if copy.is_origin or origins:
-            # A later origin has just been asked to send its version, which replaces this one.
+            # The query has made this node a follower of any later origin, whose version will replace this one.
             if copy.is_origin or copy.origin in self.peers:
                 self.unconfirmed.pop(copy.request_id, None)
-            staying = {node for node in origins & self._deputies() if others[node].can_take_over}
+            staying = {node for node in origins & self._backups() if others[node].can_take_over}
             if view.is_departing and not copy.is_origin and copy.origin in staying:
                 self._give_up(copy)
             return
@@ -373,7 +381,7 @@ class CopyLedger:
             self._take_over(copy, copy.version.epoch, view, others)
 
     def follow_peers(self, peers: Mapping[NodeId, CopyPeer], view: CopyView) -> None:
-        """React to the nodes that have come, gone or restarted."""
+        """Handle a change of membership: nodes that have joined, left or restarted."""
         changed = {node for node in (*peers, *self.peers) if peers.get(node) != self.peers.get(node)}
         self.peers = peers
         self.effects.append(SendTombstones(sorted(changed & self._neighbours(view)), self.tombstones.names()))
@@ -382,7 +390,7 @@ class CopyLedger:
                 self._drop_incoming(request_id)
         for copy in self.store:
             if copy.is_origin:
-                self._follow_holders(copy, changed, view)
+                self._follow_followers(copy, changed, view)
             elif copy.origin in changed:
                 if copy.origin not in peers and not copy.journal.is_ended:
                     copy.waiting = Waiting("repairing", 0.0)
@@ -390,18 +398,18 @@ class CopyLedger:
                 self.seek_origin(copy)
         if self.unconfirmed:
             self.effects.append("unconfirmed")
-        if len(self.store):  # the lost node may have been the only one that took a copy
+        if len(self.store):  # the lost node may have been the only one with room for a second copy
             self.effects.append("refusals")
 
-    def _follow_holders(self, copy: RequestCopy, changed: Collection[NodeId], view: CopyView) -> None:
-        before = len(copy.holders)
-        affected = [node for node in copy.holders if node in changed]
+    def _follow_followers(self, copy: RequestCopy, changed: Collection[NodeId], view: CopyView) -> None:
+        before = len(copy.followers)
+        affected = [node for node in copy.followers if node in changed]
         for node in affected:
-            copy.holders[node].is_refusing = False
+            copy.followers[node].is_refusing = False
             if node not in self.peers:
-                copy.go_on_without(copy.holders[node])
-        self._choose_deputy(copy, view)
-        if affected or len(copy.holders) != before:
+                copy.mark_out_of_sync(copy.followers[node])
+        self._choose_backup(copy, view)
+        if affected or len(copy.followers) != before:
             self.effects.append(CopyEffect("changed", copy))
 
     def _neighbours(self, view: CopyView) -> set[NodeId]:
@@ -410,42 +418,39 @@ class CopyLedger:
     # --- leaving, and being removed -------------------------------------------------------------
 
     def resign(self) -> None:
-        """Stop each running request whose deputy is up to date, so that one of its holders takes it over."""
-        deputies = self._deputies()
+        """Step down as the origin of each running request that has an in-sync backup, so that a follower takes over."""
+        backups = self._backups()
         for copy in self.store.running():
-            if copy.is_origin and any(each.is_current and node in deputies for node, each in copy.holders.items()):
+            if copy.is_origin and any(each.is_in_sync and node in backups for node, each in copy.followers.items()):
                 copy.has_resigned = True
                 self.effects += CopyEffect("stop", copy), SendJournal(copy)
 
     def begin_departure(self) -> None:
-        """Have all holders confirm their copies again. One may have restarted or lost its disk since."""
+        """Start this node's removal: have all followers acknowledge again, since one may have lost its copy."""
         self._handed_over.clear()
         for copy in self.store:
             if copy.is_origin:
-                for holder in copy.holders.values() if copy.journal.is_ended else ():
-                    holder.usable = 0
+                for follower in copy.followers.values() if copy.journal.is_ended else ():
+                    follower.usable = 0
                 self.offer_again(copy)
 
     def depart(self) -> list[RequestCopy]:
-        """Give up the copies that another laptop is known to have.
-
-        Returns the copies that another laptop may still take.
-        """
+        """Drop the copies that another laptop has confirmed. Returns those whose hand-over is worth waiting for."""
         self.resign()
-        deputies, left = self._deputies(), list[RequestCopy]()
+        backups, left = self._backups(), list[RequestCopy]()
         for copy in self.only_copies():
-            heirs = [each for node, each in copy.holders.items() if node in deputies and not each.is_refusing]
+            heirs = [each for node, each in copy.followers.items() if node in backups and not each.is_refusing]
             if not copy.is_origin:
                 self.seek_origin(copy)
             elif copy.journal.is_ended and any(each.usable == copy.journal.usable for each in heirs):
                 self._give_up(copy)
                 continue
-            if heirs if copy.is_origin else deputies:
+            if heirs if copy.is_origin else backups:
                 left.append(copy)
         return left
 
     def only_copies(self) -> list[RequestCopy]:
-        """While this node departs: the copies that no other laptop is known to have."""
+        """During this node's removal: the copies that no other laptop has confirmed."""
         return [each for each in self.store if each.is_copied and each.request_id not in self._handed_over]
 
     def end_departure(self, view: CopyView) -> None:
@@ -479,7 +484,7 @@ class CopyLedger:
         self.effects.append("freed")
 
     def apply_tombstone(self, tombstone: Tombstone, sender: NodeId | None, view: CopyView) -> None:
-        """Apply a tombstone, and pass it on to this node's neighbours and the request's holders."""
+        """Apply a tombstone, and forward it to this node's neighbours and the request's followers."""
         if name_of(tombstone) in self.tombstones:
             return
         self.tombstones.add(tombstone, view.wall_time)
@@ -489,7 +494,7 @@ class CopyLedger:
             if self.tombstones.covering(arriving.header):
                 self._drop_incoming(arriving.request_id)
         if copy := self.store.with_handle(handle):
-            nodes |= self.peers.keys() & {copy.version.origin, *copy.holders}
+            nodes |= self.peers.keys() & {copy.version.origin, *copy.followers}
             self._erase_results(copy.request_id, copy.journal)
             if self.tombstones.covering(copy.header):
                 self.drop(copy)
@@ -561,10 +566,10 @@ class CopyLedger:
 
 def _ack(copy: RequestCopy, usable: int) -> JournalAck:
     journal, is_read, copy.is_read = copy.journal, copy.is_read, False
-    copy.passes_fork &= journal.fork is not None
-    passes = copy.passes_fork or (journal.fork is not None and copy.served > journal.fork.position)
+    copy.wants_fork_closed &= journal.fork is not None
+    closes_fork = copy.wants_fork_closed or (journal.fork is not None and copy.served > journal.fork.position)
     wanted = tuple(journal.missing)[:_WANTED_PARTS]
-    copy.unlisted -= copy.holders.keys()
-    unlisted = tuple(sorted(copy.unlisted))[:MAX_HOLDERS]
-    wishes = wanted, is_read, passes, copy.is_cancelled
+    copy.unlisted -= copy.followers.keys()
+    unlisted = tuple(sorted(copy.unlisted))[:MAX_FOLLOWERS]
+    wishes = wanted, is_read, closes_fork, copy.is_cancelled
     return JournalAck("held", len(journal.data), usable, *wishes, unlisted, copy.header.laptop_id)

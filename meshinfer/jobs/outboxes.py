@@ -1,10 +1,10 @@
-"""Sends an origin's journals and tombstones to the other nodes, and decides what its readers may see.
+"""Sends an origin's journals and tombstones to the other nodes, and advances each journal's commit offset.
 
 Each peer has at most one call in flight, which carries the changes of all requests. So the number of calls depends
 neither on the number of requests nor on their speed, and pings never wait behind them.
 
-An event is released to readers once a current holder has it. A holder that makes no progress stops being current, and
-the response goes on without it. That holder may take over, so the journal gets a fork.
+An event is committed (*released* to readers) once an in-sync follower has it. A follower that makes no progress drops
+out of sync, and the response continues without it. That follower may still take over, so the journal gets a fork.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.jobs.journal import ValuePart
-from meshinfer.jobs.store import CopyStore, HolderState, RequestCopy
+from meshinfer.jobs.store import CopyStore, FollowerState, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 _PACE_SECONDS = 0.15
 """Minimum interval between the calls that carry only new tokens. Raising it makes a stream arrive in larger bursts."""
 _HOLD_SECONDS = 1.0
-"""How long events wait for a holder that makes no progress. Raising it lengthens the pause when a holder's lid closes."""
+"""How long events wait for a follower that makes no progress. Raising it lengthens the pause when its lid closes."""
 _FIRST_HOLD_SECONDS = 5.0
 """How long the first events wait for the request's inputs to arrive, which may include photos."""
 _CALL_SECONDS = 10.0
@@ -52,7 +52,7 @@ _UPDATE_BYTES = 4096
 """Allowance for an update without its data and parts, and for its acknowledgement."""
 
 
-_Sent = tuple[RequestCopy, HolderState, JournalUpdate, list[ValuePart]]
+_Sent = tuple[RequestCopy, FollowerState, JournalUpdate, list[ValuePart]]
 
 
 @dataclass
@@ -70,7 +70,7 @@ class Outboxes:
     """The outgoing side of replication.
 
     Args:
-        acknowledged: called after a holder has acknowledged an update, with that acknowledgement.
+        acknowledged: called after a follower has acknowledged an update, with that acknowledgement.
         changed: called when readers may see more of a copy, or its journal has a new fork (a point of divergence).
         data_of: reads parts, which may be on disk.
     """
@@ -89,7 +89,7 @@ class Outboxes:
         self._acknowledged, self._changed, self._data_of, self._method = acknowledged, changed, data_of, method
         self._outboxes: dict[NodeId, _Outbox] = {}
         self._held_back: dict[str, RequestCopy] = {}
-        """The copies of which a current holder lacks something."""
+        """The copies whose commit waits for an in-sync follower."""
         self._holds = ChangeSignal()
         self._nursery: trio.Nursery | None = None
 
@@ -98,27 +98,27 @@ class Outboxes:
             self._nursery = nursery
             task_status.started()
             try:
-                await self._watch_holders()
+                await self._watch_followers()
             finally:
                 self._nursery = None
 
-    async def _watch_holders(self) -> None:
+    async def _watch_followers(self) -> None:
         while True:
             if not self._held_back:
                 await self._holds.wait()
             await trio.sleep(_HOLD_SECONDS / 4)
             for copy in tuple(self._held_back.values()):
-                self._check_holders(copy)
+                self._check_followers(copy)
 
     def send(self, copy: RequestCopy, *, only: NodeId | None = None, is_urgent: bool = False) -> None:
-        """Have the copy's live holders brought up to date."""
+        """Queue an update for each live follower of the copy, or for the follower `only`."""
         live = self._this_node.mesh.topology().by_id
-        for node, holder in copy.holders.items():
-            if only in (None, node) and node in live and not holder.is_refusing and (outbox := self._outbox(node)):
+        for node, follower in copy.followers.items():
+            if only in (None, node) and node in live and not follower.is_refusing and (outbox := self._outbox(node)):
                 (outbox.running if copy.journal.events or not copy.journal.is_ended else outbox.ended)[
                     copy.request_id
                 ] = None
-                if is_urgent or copy.journal.is_ended or copy.journal.passed_at > holder.sent:
+                if is_urgent or copy.journal.is_ended or copy.journal.fork_closed_at > follower.sent:
                     outbox.urgent.notify()
 
     def send_tombstones(self, nodes: Iterable[NodeId], names: Iterable[str]) -> None:
@@ -136,28 +136,25 @@ class Outboxes:
         await wait_until(lambda: all(names.isdisjoint(outbox.deleted) for outbox in self._outboxes.values()), 0.01)
 
     def released(self, copy: RequestCopy) -> int:
-        """The length of the journal that the origin's readers may see."""
-        current = [each for each in copy.holders.values() if each.is_current]
-        for holder in current:
-            if holder.usable < copy.journal.usable:
-                holder.behind_since = min(holder.behind_since, trio.current_time())
+        """The commit offset: the most that an in-sync follower has applied, or the whole journal if none is in sync."""
+        in_sync = [each for each in copy.followers.values() if each.is_in_sync]
+        for follower in in_sync:
+            if follower.usable < copy.journal.usable:
+                follower.behind_since = min(follower.behind_since, trio.current_time())
                 self._held_back[copy.request_id] = copy
                 self._holds.notify()
-        return max((each.usable for each in current), default=copy.journal.usable)
+        return max((each.usable for each in in_sync), default=copy.journal.usable)
 
-    def go_on_without(self, copy: RequestCopy, holder: HolderState) -> None:
-        copy.go_on_without(holder)
-
-    def _check_holders(self, copy: RequestCopy) -> None:
+    def _check_followers(self, copy: RequestCopy) -> None:
         del self._held_back[copy.request_id]
         if copy.is_origin and not copy.is_dropped:
-            was_current = [each for each in copy.holders.values() if each.is_current]
-            for holder in was_current:
-                if trio.current_time() > holder.behind_since + (
-                    _HOLD_SECONDS if holder.usable else _FIRST_HOLD_SECONDS
+            were_in_sync = [each for each in copy.followers.values() if each.is_in_sync]
+            for follower in were_in_sync:
+                if trio.current_time() > follower.behind_since + (
+                    _HOLD_SECONDS if follower.usable else _FIRST_HOLD_SECONDS
                 ):
-                    self.go_on_without(copy, holder)
-            if all(each.is_current for each in was_current):
+                    copy.mark_out_of_sync(follower)
+            if all(each.is_in_sync for each in were_in_sync):
                 self.released(copy)
             else:
                 self._changed(copy)
@@ -187,8 +184,8 @@ class Outboxes:
             failures = 0
             for name in deleted:
                 del outbox.deleted[name]
-            for (copy, holder, update, _), ack in zip(sent, acks, strict=True):
-                if copy.is_origin and copy.holders.get(node) is holder and not copy.is_dropped:
+            for (copy, follower, update, _), ack in zip(sent, acks, strict=True):
+                if copy.is_origin and copy.followers.get(node) is follower and not copy.is_dropped:
                     self._note(copy, node, update, ack)
             if not (outbox.ended or outbox.deleted):
                 with trio.move_on_after(max(0.0, begun + _PACE_SECONDS - trio.current_time())):
@@ -211,30 +208,30 @@ class Outboxes:
             outbox.running.pop(request_id, None)
             outbox.ended.pop(request_id, None)
             copy = self._store.get(request_id)
-            if copy and copy.is_origin and copy.is_copied and (holder := copy.holders.get(node)):
-                update, parts = _update(copy, holder, room - _UPDATE_BYTES)
-                holder.sent = max(holder.sent, update.offset + len(update.data))
+            if copy and copy.is_origin and copy.is_copied and (follower := copy.followers.get(node)):
+                update, parts = _update(copy, follower, room - _UPDATE_BYTES)
+                follower.sent = max(follower.sent, update.offset + len(update.data))
                 room -= _UPDATE_BYTES + len(update.data) + sum(part.size_bytes for part in parts)
-                sent.append((copy, holder, update, parts))
-                # Send the tombstones of deleted result files too, so that the holder does not ask for their parts.
+                sent.append((copy, follower, update, parts))
+                # Send the tombstones of deleted result files too, so that the follower does not ask for their parts.
                 for position in copy.journal.erased:
                     outbox.deleted[result_file_ids(copy.header.handle)[position]] = None
         return sent
 
     def _note(self, copy: RequestCopy, node: NodeId, update: JournalUpdate, ack: JournalAck) -> None:
-        holder, length = copy.holders[node], len(copy.journal.data)
+        follower, length = copy.followers[node], len(copy.journal.data)
         if ack.status != "held":
-            self.go_on_without(copy, holder)
-            holder.is_refusing, holder.refusal = True, ack.status
+            copy.mark_out_of_sync(follower)
+            follower.is_refusing, follower.refusal = True, ack.status
         else:
-            if ack.usable != holder.usable:
-                holder.behind_since = math.inf
-            holder.received, holder.usable = min(ack.received, length), min(ack.usable, length)
-            holder.wanted = ack.wanted
+            if ack.usable != follower.usable:
+                follower.behind_since = math.inf
+            follower.received, follower.usable = min(ack.received, length), min(ack.usable, length)
+            follower.wanted = ack.wanted
             if ack.usable < update.length:
                 self.send(copy, only=node, is_urgent=True)
             elif not self._is_on_this_machine(node):
-                holder.is_current = True
+                follower.is_in_sync = True
         self._acknowledged(copy, ack)
 
     def _is_on_this_machine(self, node: NodeId) -> bool:
@@ -242,10 +239,10 @@ class Outboxes:
         return card is not None and card.machine_id == self._this_node.own_card().machine_id
 
 
-def _update(copy: RequestCopy, holder: HolderState, room: int) -> tuple[JournalUpdate, list[ValuePart]]:
+def _update(copy: RequestCopy, follower: FollowerState, room: int) -> tuple[JournalUpdate, list[ValuePart]]:
     """The next update without its parts, and those parts."""
     journal, parts = copy.journal, list[ValuePart]()
-    for part in filter(None, map(journal.parts.get, holder.wanted)):
+    for part in filter(None, map(journal.parts.get, follower.wanted)):
         if part.size_bytes > room:
             break
         parts.append(part)
@@ -253,11 +250,11 @@ def _update(copy: RequestCopy, holder: HolderState, room: int) -> tuple[JournalU
     update = JournalUpdate(
         copy.header,
         copy.version,
-        tuple(copy.holders),
+        tuple(copy.followers),
         age_seconds=max(0.0, time.time() - copy.touched_at),
         length=len(journal.data),
-        offset=holder.received,
-        data=bytes(journal.data[holder.received : holder.received + room]),
+        offset=follower.received,
+        data=bytes(journal.data[follower.received : follower.received + room]),
         is_ended=journal.is_ended,
         has_resigned=copy.has_resigned,
         waiting=copy.waiting,

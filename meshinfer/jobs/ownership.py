@@ -48,6 +48,6 @@ def rights_of(header: RequestHeader, client_key_id: str, *, was_sent_here: bool)
 
 
 def with_known_laptop(header: RequestHeader, version: JournalVersion) -> RequestHeader:
-    """Complete a header of release 0.9.0 or earlier, which names no laptop. The origin sent it, until a takeover."""
+    """Complete a header of release 0.9.0 or earlier, which names no laptop. In epoch 1, the origin is the sender."""
     is_known = version.epoch == 1 and not (header.client_key_id or header.laptop_id)
     return replace(header, laptop_id=version.origin) if is_known else header

@@ -58,10 +58,7 @@ class PageFile:
                         yield address, row
 
     def row(self, address: CellAddress) -> RawRow:
-        """The row at `address`, or an empty tuple if the cell is invalid.
-
-        Its values may still contain corrupt bytes.
-        """
+        """The row at `address`, or an empty tuple if the cell is invalid. Its values may still contain corrupt bytes."""
         try:
             return _values(self._payload(self._page(address.page), address.offset))
         except (IndexError, ValueError):

@@ -18,6 +18,6 @@ class CopyPrivacy:
     """See `CacheRules.erased_at`."""
 
     def forbids(self, header: RequestHeader) -> bool:
-        """Whether the request's key was removed, or an earlier release has deleted the request with the cache."""
+        """Whether the request's key was removed, or a `cache clear` of release 0.9.0 or earlier has deleted it."""
         is_erased = header.cleared_at is not None and header.cleared_at < self.erased_at
         return is_erased or header.client_key_id in self.removed_keys

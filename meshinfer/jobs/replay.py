@@ -1,7 +1,7 @@
 """Records a detached request's sessions in its journal, and replays them after a takeover.
 
-Parsers are functions of the tokens. So a new origin runs the request from its start, but gets the recorded tokens at
-once. The last recorded session is reopened meanwhile, and resumes from the KV cache as after a failover.
+The parsers' state depends only on the tokens. So a new origin runs the request from its start, and gets the recorded
+tokens at once. The last session is reopened meanwhile, and resumes from the KV cache as after a failover.
 """
 
 from __future__ import annotations

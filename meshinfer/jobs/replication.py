@@ -1,4 +1,4 @@
-"""Connects a node's ledger of copies to the mesh: it sends the messages, keeps the time, and follows the members."""
+"""Drives the replication state machine (`ledger`) in a mesh, with messages, timers and changes of membership."""
 
 from __future__ import annotations
 
@@ -65,9 +65,9 @@ RETRY_SECONDS = 0.2, 5.0
 _FETCH_SECONDS = 120.0
 """Time limit for fetching a response's copy from another node. The copy may include 100 MB of photos."""
 _MEET_SECONDS = 3.0
-"""A node that has just started waits this long for its peers, before it calls an id unknown."""
+"""A node that has just started waits this long for its peers, before it reports a request as not found."""
 _DELETE_SECONDS = 2.0
-"""How long a deletion waits for the other nodes. A silent one learns of it later."""
+"""How long a deletion waits for its tombstone to reach the other nodes. An unreachable one gets it later."""
 _HAND_OVER_SECONDS = 5.0
 _OFFERS = Backoff(30.0, 3600.0)
 """The pauses before a refused copy is offered again. They are long, because each offer may send much of a file."""
@@ -169,7 +169,7 @@ class ReplicatedRequests(DetachedRequests):
                 super()._carry_out(effect)
 
     def _replicate(self, copy: RequestCopy) -> int:
-        if not (copy.is_origin and copy.holders):
+        if not (copy.is_origin and copy.followers):
             return copy.journal.usable
         self._outboxes.send(copy)
         return self._outboxes.released(copy)
@@ -205,7 +205,7 @@ class ReplicatedRequests(DetachedRequests):
         }
 
     async def hand_over(self) -> None:
-        """Pass the running requests of this leaving node to their holders, and finish sending the others."""
+        """Pass the running requests of this leaving node to their followers, and finish sending the others."""
         self._ledger.resign()
         self._act()
         with trio.move_on_after(_HAND_OVER_SECONDS):
@@ -273,7 +273,7 @@ class ReplicatedRequests(DetachedRequests):
             )
             self._act()
         try:
-            await self.save()  # which also keeps the sender from outrunning the disk
+            await self.save()  # acknowledge only what is durable; this also applies backpressure to the origin
         except NoRoom:
             acks = [
                 self._ledger.not_saved(
@@ -288,7 +288,7 @@ class ReplicatedRequests(DetachedRequests):
         """While all other laptops refuse to replicate a copy, show a warning, and periodically offer the copy again."""
         while True:
             await self._watches["refusals"].changed()
-            await trio.sleep(1.0)  # give the next deputy time to accept the copy before warning
+            await trio.sleep(1.0)  # give the next backup time to accept the copy before warning
             pauses, warned = _OFFERS.delays(), ""
             offer_at = trio.current_time() + next(pauses)
             while refused := self._ledger.refused_copies():
@@ -352,7 +352,7 @@ class ReplicatedRequests(DetachedRequests):
         return found, silent
 
     async def fetch(self, request_ids: Collection[str], client_key_id: str | None) -> None:
-        """Raises PeerLost if a request exists, but its copy does not arrive."""
+        """Become a follower of these requests. Raises PeerLost if one exists, but its copy does not arrive."""
         wanted = [each for each in request_ids if self.store.get(each) is None and not self.is_deleted(each)]
         self._fetching.update(wanted)
         try:
@@ -378,7 +378,7 @@ class ReplicatedRequests(DetachedRequests):
         return all(map(self.store.get, request_ids))
 
     async def _search(self, request_ids: list[str], client_key_id: str | None) -> tuple[list[str], bool]:
-        """Have the origins of these requests send them.
+        """Find the origins of these requests, which then replicate them to this node.
 
         Returns the ids that some node holds, and whether the others are certain not to exist.
         """
@@ -398,7 +398,7 @@ class ReplicatedRequests(DetachedRequests):
         return [each for each in request_ids if each not in left], is_complete
 
     async def _find_origins(self) -> None:
-        """Query the holders of each copy whose origin is in doubt, and let the ledger decide on a takeover."""
+        """Query the followers of each copy whose origin is in doubt, and let the ledger decide on a takeover."""
         backoff, retries, ledger = Backoff(*RETRY_SECONDS), 0, self._ledger
         while True:
             with trio.move_on_after(backoff.seconds(retries) if ledger.unconfirmed else math.inf) as waiting:
@@ -450,7 +450,7 @@ class ReplicatedRequests(DetachedRequests):
     # --- deletions and expiry -------------------------------------------------------------------
 
     async def restore_from(self, directory: Path) -> None:
-        """Apply the tombstones that were set aside in `directory`."""
+        """Apply the tombstones that this node stored in `directory` when it last left this mesh."""
         earlier = await self._this_node.in_thread(partial(Tombstones, directory / self._tombstones_name))
         await super()._announce(earlier.messages(earlier.names()))
         await self._save_tombstones()
@@ -485,8 +485,8 @@ class ReplicatedRequests(DetachedRequests):
 
 
 def _one_copy_warning(refused: Sequence[RequestCopy]) -> str:
-    """Say why these requests have no second copy. Empty if the reasons pass by themselves."""
-    reasons = {holder.refusal for copy in refused for holder in copy.holders.values() if holder.is_refusing}
+    """Say why these requests have no second copy. Empty if the user need not act."""
+    reasons = {follower.refusal for copy in refused for follower in copy.followers.values() if follower.is_refusing}
     what = f"{len(refused)} of this laptop's files and batches, so they exist only here"
     if "full" in reasons:
         return f"no other laptop has room for {what}. Delete some with `meshinfer batch rm`, or check the others' disks"

@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 ASK_SECONDS = 1.5
 """Time limit for asking a node which copies it has. Raising it delays a takeover while a second laptop is silent."""
 REACH_SECONDS = 15.0
-"""How long a client waits for an origin or its successor. Detecting a suspended node takes up to 6 s."""
+"""How long a client waits for an origin to reply or be replaced. Detecting a suspended node takes up to 6 s."""
 _SILENT_SECONDS = 60.0
-"""A holder that is asked for a summary checks on an origin that has been silent for this long."""
+"""A follower that is asked for a summary queries an origin that has been silent for this long."""
 _HEARTBEAT_SECONDS = 1.5
 """Interval of heartbeats on a stream without events. The web page fails over if it misses a few in a row."""
 _CATCH_UP_SECONDS = 5.0
@@ -66,7 +66,7 @@ def cut_off() -> PeerLost:
 
 
 class JournalWriter:
-    """A worker's access to its journal. Once another node has taken over, writing has no effect."""
+    """A worker's access to its journal. It is fenced: once another node has taken over, writes have no effect."""
 
     def __init__(self, copy: RequestCopy, requests: DetachedRequests) -> None:
         self.header, self.epoch, self.journal = copy.header, copy.version.epoch, copy.journal
@@ -119,7 +119,7 @@ class JournalWriter:
 
     def end(self, outcome: RequestOutcome, event: bytes) -> None:
         if not self.scope.cancel_called:
-            # A cut-off holder has no readers, but the origin may have some. `reconcile` must not prefer this end.
+            # In a split brain, the readers may be at the other origin. `reconcile` ranks a failure below its version.
             self.journal.end("failed" if self.is_abandoned else outcome, event)
             self._copy.waiting = None
             self._written()
@@ -239,13 +239,12 @@ class DetachedRequests:
     def changed(self, copy: RequestCopy) -> None:
         """Call this after any change of `copy`, to replicate and save the change and to wake the readers.
 
-        At the origin, it first performs a requested cancellation. If a reader is waiting at a fork, where another
-        version may differ, it also closes that fork so that the reader can continue (see `journal`).
+        At the origin, it first carries out what clients have asked for: a cancellation, or closing an open fork.
         """
         if copy.is_origin:
-            if copy.passes_fork:
-                copy.passes_fork = False
-                copy.journal.pass_fork()
+            if copy.wants_fork_closed:
+                copy.wants_fork_closed = False
+                copy.journal.close_fork()
             if copy.is_cancelled and (writer := self._writers.get(copy.request_id)):
                 writer.cancellation.cancel()
         copy.released = max(copy.released, self._replicate(copy))
@@ -288,7 +287,7 @@ class DetachedRequests:
         """Start a worker. Without `work`, it resumes from the journal."""
         before, writer = self._stop(copy), JournalWriter(copy, self)
         self._writers[copy.request_id] = writer
-        # A holder that wakes up hours later must not generate a response for which nobody waits any more.
+        # A node that takes over after hours of sleep must not generate a response for which nobody waits any more.
         copy.read_at = trio.current_time() - max(0.0, time.time() - copy.touched_at)
         if self._nursery:
             self._nursery.start_soon(self._work, copy, writer, work, before)
@@ -304,7 +303,7 @@ class DetachedRequests:
         self, copy: RequestCopy, writer: JournalWriter, work: Work | None, before: JournalWriter | None
     ) -> None:
         try:
-            if before:  # its session has the same id
+            if before:  # the previous worker's session has the same id, so it must end first
                 await before.done.wait()
             with writer.scope:
                 async with trio.open_nursery() as nursery:
@@ -349,7 +348,7 @@ class DetachedRequests:
         return rights_of(header, client_key_id, was_sent_here=was_sent_here)
 
     def held(self, request_id: str, client_key_id: str | None) -> RequestCopy | None:
-        """This node's copy, if the key may read it. None stands for the node itself. Threads may call this."""
+        """This node's copy, if the key may read it. A key of None may read everything. Threads may call this."""
         copy = self.store.get(request_id)
         if copy is None or time.time() >= copy.expires_at:
             return None
@@ -373,7 +372,7 @@ class DetachedRequests:
         return [each.header for each in self.store]
 
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
-        """The summaries of all nodes. Raises PeerLost if the one request that is asked for may be at a silent node."""
+        """The summaries of all nodes. Raises PeerLost if a request asked for by id may be at an unreachable node."""
         return self._own_summaries(request)
 
     def _own_summaries(self, request: SummariesRequest) -> list[RequestSummary]:
@@ -474,14 +473,14 @@ class DetachedRequests:
 
     def _readable(self, copy: RequestCopy, position: int) -> int:
         """The number of events that a reader at `position` may have now. At a fork, it asks the origin to close it."""
-        if (fork := copy.journal.fork) and fork.position <= position < copy.events and not copy.passes_fork:
-            copy.passes_fork = True
+        if (fork := copy.journal.fork) and fork.position <= position < copy.events and not copy.wants_fork_closed:
+            copy.wants_fork_closed = True
             self.changed(copy)
             self._ask_origin(copy)
         if fork := copy.journal.fork:
             return min(fork.position, copy.events)
-        # A holder must first learn that the fork is closed. Otherwise it would refuse this reader after a takeover.
-        return copy.events if copy.journal.passed_at <= copy.released else position
+        # Wait until the fork's closing is committed. A follower that took over without it would refuse this reader.
+        return copy.events if copy.journal.fork_closed_at <= copy.released else position
 
     async def cancel(self, copy: RequestCopy) -> None:
         """End a running request, and wait until it has ended. Raises PeerLost if its origin is out of reach."""
@@ -508,7 +507,7 @@ class DetachedRequests:
         )
 
     async def delete_unseen(self, named: str, client_key_id: str | None, life_seconds: float) -> None:
-        """Delete a request or a result file by its id. Each holder, also an absent one, checks that the key may do so."""
+        """Delete a request or a result file by its id. Each node with a copy checks the key's rights, perhaps later."""
         await self._announce([Tombstone(handle_for(named), life_seconds, client_key_id)])
 
     async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
@@ -521,7 +520,7 @@ class DetachedRequests:
         return self._ledger.tombstones.has_deleted(named)
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
-        """Raises PeerLost if one of them is lost."""
+        """Read the bytes of these parts. Raises PeerLost if one is damaged or deleted."""
         return await self._storage.data_of(parts)
 
     async def until(self, copy: RequestCopy, is_so: Callable[[], object], seconds: float) -> None:
@@ -538,7 +537,7 @@ class DetachedRequests:
             changes.notify()
 
     async def _confirm(self, copy: RequestCopy) -> None:
-        """Wait until this node's copy is known to be of the current version."""
+        """Wait for an update from the origin, which proves that this node's copy is not stale."""
         asked_at = trio.current_time()
 
         def is_confirmed() -> bool:
@@ -550,16 +549,12 @@ class DetachedRequests:
             raise cut_off()
 
     def _ask_origin(self, copy: RequestCopy) -> None:
-        """Ask the origin to send an update of `copy`.
-
-        This node's acknowledgement of that update tells the origin whether a client here has read the request, has
-        cancelled it, or is waiting for the origin to close a fork (see `journal`).
-        """
+        """Ask the origin for an update, whose acknowledgement carries what this node's clients have asked for."""
         self._ledger.seek_origin(copy)
         self._act()
 
     def _require_origin(self, copy: RequestCopy, since: float) -> None:
-        """Raise PeerLost if a reader that began at `since` has waited too long for a sign of an origin."""
+        """Raise PeerLost if a reader that began at `since` has waited too long without an update from an origin."""
         silent_seconds = trio.current_time() - max(since, copy.heard_at)
         if not copy.is_origin and silent_seconds > REACH_SECONDS:
             raise cut_off()
@@ -576,7 +571,7 @@ class DetachedRequests:
         assert abort is not None
         return cut_off() if self._ledger.may_return(copy, self._view()) else type(abort)(abort.what, do=abort.do)
 
-    # --- what `replication` replaces ------------------------------------------------------------
+    # --- overridden in `replication` ------------------------------------------------------------
 
     async def until_copied(self, copy: RequestCopy, seconds: float) -> None:
         """Wait at most `seconds` until a second laptop has the journal so far, if there is one."""
@@ -590,7 +585,7 @@ class DetachedRequests:
         return CopyPrivacy()
 
     def _replicate(self, copy: RequestCopy) -> int:
-        """Pass a change on to the other holders. Returns the length of the journal that readers may see."""
+        """Send a change to the followers. Returns the commit offset, up to which readers may see the journal."""
         return copy.journal.usable
 
 

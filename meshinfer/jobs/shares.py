@@ -7,7 +7,7 @@
     owner    up to 2/3, or its own third        up to 90 %        up to the limit
 
 Fractions refer to the store's limit. "What others leave of 2/3" is two thirds of the limit, minus what everyone else
-stores. The limits for another node's copy are higher than those for new data, so that a holder that is fuller than the
+stores. The limits for another node's copy are higher than those for new data, so that a follower that is fuller than the
 origin can still replicate what the origin has accepted.
 """
 
@@ -18,10 +18,7 @@ from typing import NamedTuple
 RUNNING_SHARE = 2 / 3
 """New requests are admitted up to this share of a store. The rest is for their growth."""
 _RESULTS_SHARE = 0.9
-"""Running batches pause when the store is this full.
-
-The rest is reserved for the error results that a cancelled batch writes.
-"""
+"""Running batches pause when the store is this full. The rest is for the error results of cancelled batches."""
 
 
 class StoreUsage(NamedTuple):

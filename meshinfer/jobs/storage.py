@@ -59,11 +59,11 @@ class CopyStorage:
         return self.store.get(request_id) is not None
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
-        """Raises PeerLost if one of them is lost."""
+        """Read the bytes of these parts. Raises PeerLost if one is damaged or deleted."""
         return [part.data for part in parts]
 
     def follow_mesh(self, mesh_ids: Sequence[str]) -> list[RequestCopy]:
-        """Record the mesh's current and earlier ids. Returns the set-aside copies that belong to one of them."""
+        """Record the mesh's current and earlier ids. Returns the copies that were hidden as another mesh's until now."""
         del mesh_ids
         return []
 
@@ -76,7 +76,7 @@ class CopyStorage:
 class DiskCopyStorage(CopyStorage):
     """Keeps files and batches in an SQLite file in this node's home directory. The constructor blocks on disk I/O.
 
-    After a restart, a node is not the origin of any copy that it loads. The holders choose one, as after a node failure.
+    After a restart, a node is not the origin of any copy that it loads. The nodes elect one, as after a failure.
     """
 
     is_on_disk = True

@@ -30,17 +30,17 @@ MAX_COPIES = 10_000
 
 
 @dataclass(eq=False, slots=True)
-class HolderState:
-    """What an origin knows of another node's copy."""
+class FollowerState:
+    """A follower's replication progress, as its origin knows it. The offsets count the journal's bytes."""
 
     received: int = 0
     usable: int = 0
     sent: int = 0
     wanted: tuple[bytes, ...] = ()
-    is_current: bool = False
-    """Whether the holder keeps up. Readers get an event only once a current holder has it."""
+    is_in_sync: bool = False
+    """Whether the follower keeps up. An event is committed only once an in-sync follower has it."""
     behind_since: float = math.inf
-    """When the holder began to lack something, or last made progress."""
+    """Since when the follower has lagged without progress."""
     is_refusing: bool = False
     refusal: str = ""
     """The `JournalAck.status` of its last refusal."""
@@ -58,12 +58,12 @@ class RequestCopy:
     is_origin: bool
     is_copied: bool = True
     """Whether other nodes may hold the request."""
-    holders: dict[NodeId, HolderState] = field(default_factory=dict[NodeId, HolderState])
+    followers: dict[NodeId, FollowerState] = field(default_factory=dict[NodeId, FollowerState])
     """The other nodes that may have a copy. Only the origin knows how much they have."""
     unlisted: set[NodeId] = field(default_factory=set[NodeId])
-    """Holders of an earlier version that the present origin does not know of yet."""
+    """Nodes with a copy from an earlier epoch, which the present origin does not know of yet."""
     released: int = 0
-    """The length of the journal that readers may see."""
+    """The commit offset: readers may see the journal up to this byte."""
     served: int = 0
     """The number of events that this node's readers have received."""
     waiting: Waiting | None = None
@@ -71,8 +71,8 @@ class RequestCopy:
     """When the origin last sent an update."""
     read_at: float = -math.inf
     is_read: bool = False
-    """Whether there was a reader since the origin last heard of one."""
-    passes_fork: bool = False
+    """Whether a client has read this copy since the last acknowledgement to the origin."""
+    wants_fork_closed: bool = False
     """Whether a reader is waiting for the origin to close the journal's fork, so that it can read on."""
     is_cancelled: bool = False
     has_resigned: bool = False
@@ -80,9 +80,9 @@ class RequestCopy:
     is_evicted: bool = False
     """Whether the copy was dropped without a deletion, so that other nodes may still have the request."""
     is_own: bool = False
-    """Whether this laptop's owner made the request here. Unlike the header's id, this outlasts a new identity."""
+    """Whether this laptop's owner made the request here. Unlike `header.laptop_id`, this survives a new node id."""
     successor: NodeId | None = None
-    """The origin of a later version, if this node has stopped its own version but has no room for the later one."""
+    """The origin of a later version, if this node has stepped down but has no room for that version."""
 
     @property
     def origin(self) -> NodeId:
@@ -113,20 +113,19 @@ class RequestCopy:
         return len(self.journal.data) + self.journal.part_bytes
 
     def learn_laptop(self, laptop_id: str) -> None:
-        """Take the sender from another node's copy, if that has missed a takeover under an earlier release."""
+        """Fill in the sender's laptop from another node's header, if the stored one lacks it (`with_known_laptop`)."""
         if laptop_id and not self.header.laptop_id:
             self.header = replace(self.header, laptop_id=laptop_id)
 
-    def go_on_without(self, holder: HolderState) -> None:
-        """Stop waiting for this holder's acknowledgements before events are released to readers.
+    def mark_out_of_sync(self, follower: FollowerState) -> None:
+        """Remove a follower from the in-sync set, so that commits no longer wait for it.
 
-        The holder could later take over without those events and generate different ones. So the journal records a
-        fork, the position from which the two versions may differ.
+        The follower could later take over without the next events, and generate others. So this opens a fork.
         """
-        if holder.is_current and (holder.usable < self.journal.usable or not self.journal.is_ended):
-            sent = self.journal.events_within(max(each.sent for each in self.holders.values()))
+        if follower.is_in_sync and (follower.usable < self.journal.usable or not self.journal.is_ended):
+            sent = self.journal.events_within(max(each.sent for each in self.followers.values()))
             self.journal.add_fork(Fork(max(sent, self.served), is_takeover=False))
-        holder.is_current, holder.behind_since = False, math.inf
+        follower.is_in_sync, follower.behind_since = False, math.inf
 
 
 class CopyStore:
@@ -211,10 +210,7 @@ class CopyStore:
         return total + size_bytes <= limit and (not own or 2 * (own + size_bytes) <= limit - (total - own))
 
     def takes(self, update: JournalUpdate, *, is_new: bool) -> bool:
-        """Whether there is room for another node's update.
-
-        An ended request always fits, because older ones are evicted.
-        """
+        """Whether there is room for an origin's update. An ended request always fits, because older ones are evicted."""
         return not is_new or update.is_ended or self.admits(update.size_bytes, update.header.client_key_id)
 
     def takes_more(self, size_bytes: int, client_key_id: str) -> bool:

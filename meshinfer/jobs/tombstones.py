@@ -1,7 +1,7 @@
-"""The handles of deleted requests, so that a deletion also reaches a laptop that was away.
+"""Tombstones of deleted requests, so that a laptop that was away does not resurrect its copies.
 
-They are saved, because that laptop may return after all others have restarted. The file has no ids, because every
-laptop gets it, and the id of one deleted result file would give access to the batch's other one.
+They are saved, because that laptop may return after all others have restarted. They have a digest of the id, its
+*handle*: every laptop gets them, and the id of one deleted result file would give access to the batch's other one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 _MAX_TOMBSTONES = 20_000
 """Maximum number of tombstones, in a file of 1 MB.
 
-Beyond it, those for a key's unseen requests go first, because a guest can make any number of them.
+Beyond it, those with a client key go first, because a guest can create any number by deleting invented ids.
 """
 _STORED_ID = re.compile(r"^(file-)?[0-9a-f]{32}(-[a-z]+)?")
 """Matches the id with which release 0.9.0 and earlier began a tombstone's name."""

@@ -1,4 +1,4 @@
-"""The messages that keep copies of detached requests on several nodes (`jobs`)."""
+"""The messages that replicate a detached request's journal from its origin to its followers (`jobs`)."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ SUMMARIES = "detached/summaries"
 
 
 def method_for(method: str, topic: str) -> str:
-    """`COPY`, `FIND` or `SUMMARIES` for another set of requests than the responses."""
+    """The name of `COPY`, `FIND` or `SUMMARIES` for the store `topic`, which is empty for the store of responses."""
     return f"{topic}/{method}" if topic else method
 
 
 PART_BYTES = 64 * 1024
-"""Size limit of a part. Three of them fit into one control message."""
+"""Size limit of a part, the chunk in which large values travel. Three of them fit into one control message."""
 MAX_BATCH = 256
 """Maximum number of requests, tombstones or wanted parts in one message."""
-MAX_HOLDERS = 8
+MAX_FOLLOWERS = 8
 """Maximum number of nodes that get the updates of one request. Each of them costs its origin a stream of calls."""
 
 FILE, BATCH = "/v1/files", "/v1/batches"
@@ -49,31 +49,31 @@ _Count = Annotated[int, between(0, 2**53)]
 _Seconds = Annotated[float, finite(0)]
 _KeyId = Annotated[str, sized(0, 64)]
 _AskingKey = _KeyId | None
-"""The key for which a node asks: empty for its laptop's owner, and None for the node itself, which finds everything."""
+"""The client key on whose behalf a node asks: empty for its laptop's owner, and None for unrestricted access."""
 _LaptopId = Annotated[str, sized(0, 128)]
 _PartDigest = Annotated[bytes, sized(16, 16)]
 
 
 @dataclass(frozen=True, slots=True)
 class RequestHeader:
-    """The facts of a detached request that never change."""
+    """The immutable metadata of a detached request."""
 
     request_id: WireSessionId
     kind: Annotated[str, sized(1, 64)]
     """The route that received the request, which determines the format of its events."""
     client_key_id: _KeyId
-    """Empty for the owner."""
+    """The client key that sent the request; empty if a laptop's owner did."""
     model_id: OptionalModelId
     life_seconds: _Seconds
     """How long the request is kept after its end."""
     unread_seconds: _Seconds = 0.0
-    """How long the request runs without a reader."""
+    """How long the request may run without a reader before it is cancelled."""
     laptop_id: _LaptopId = ""
     """The node at which a laptop's owner sent the request. Empty for a client's key, and if it is unknown."""
     cleared_at: Stamp | None = None
-    """Set only by release 0.9.0 and earlier: the latest clear before the request arrived (`CacheRules.erased_at`)."""
+    """Set only by release 0.9.0 and earlier: the last `cache clear` before the request (`CacheRules.erased_at`)."""
     needs_sender: bool = False
-    """Whether a batch names a private model. Another origin then only waits, and the sender takes the batch back."""
+    """Whether a batch names a private model. Only `laptop_id` can run it, so any other origin waits for that node."""
 
     @property
     def handle(self) -> str:
@@ -82,7 +82,7 @@ class RequestHeader:
 
 @dataclass(frozen=True, slots=True, order=True)
 class JournalVersion:
-    """Names the only writer of a journal. All copies of one version are prefixes of each other."""
+    """An epoch of a journal, and its only writer. All copies of one version are prefixes of each other."""
 
     epoch: Annotated[int, between(1, 2**31 - 1)]
     """Rises with each takeover."""
@@ -92,11 +92,12 @@ class JournalVersion:
 
 @dataclass(frozen=True, slots=True)
 class JournalUpdate:
-    """Origin → holder: the next bytes of a journal, and the parts that the holder has asked for."""
+    """Origin → follower: the next bytes of a journal, and the parts that the follower has asked for."""
 
     header: RequestHeader
     version: JournalVersion
-    holders: Annotated[tuple[WireNodeId, ...], sized(0, MAX_HOLDERS)]
+    holders: Annotated[tuple[WireNodeId, ...], sized(0, MAX_FOLLOWERS)]
+    """All followers, so that they can find each other when the origin is lost."""
     age_seconds: _Seconds
     """Time since the request last made progress. It is relative, because the nodes' clocks differ."""
     length: _Count
@@ -105,34 +106,35 @@ class JournalUpdate:
     parts: Annotated[tuple[Annotated[bytes, sized(0, PART_BYTES)], ...], sized(0, MAX_BATCH)] = ()
     is_ended: bool = False
     has_resigned: bool = False
-    """The origin is leaving, and a holder should take over."""
+    """The origin has stepped down because it is leaving, and a follower should take over."""
     waiting: Waiting | None = None
     size_bytes: _Count = 0
-    """The journal's size with its parts, so that a holder can refuse it before it evicts anything."""
+    """The journal's size with its parts, so that a follower can refuse it before it evicts anything."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalAck:
-    """Holder → origin: how much of a journal it has, and what its own readers want."""
+    """Follower → origin: how much of a journal it has, and what its clients have asked for."""
 
     status: Literal["held", "full", "off", "refused", "outdated"]
-    """Unless `held`, why the holder keeps no copy of this version.
+    """Unless `held`, why the follower keeps no copy of this version.
 
     `full`: it has no room. `off`: its cache is switched off. `outdated`: it has a later version. `refused`: a reason
-    that needs no remedy, such as a deletion or the holder's departure.
+    that needs no remedy, such as a deletion or the follower's departure.
     """
     received: _Count = 0
     usable: _Count = 0
-    """The length up to which the holder has whole frames and their parts, and so could continue the request."""
+    """The follower's applied offset (`Journal.usable`), from which it could continue the request."""
     wanted: Annotated[tuple[_PartDigest, ...], sized(0, MAX_BATCH)] = ()
     is_read: bool = False
     """Whether a client has read the request since the previous acknowledgement."""
     passes_fork: bool = False
+    """Asks the origin to close the journal's open fork, because a client reads beyond it."""
     is_cancelled: bool = False
-    unlisted: Annotated[tuple[WireNodeId, ...], sized(0, MAX_HOLDERS)] = ()
-    """Holders of an earlier version that the update has not named."""
+    unlisted: Annotated[tuple[WireNodeId, ...], sized(0, MAX_FOLLOWERS)] = ()
+    """Nodes that have a copy from an earlier epoch, and that the update's `holders` omits."""
     laptop_id: _LaptopId = ""
-    """The holder's `RequestHeader.laptop_id`, which an origin that took over under an earlier release lacks."""
+    """The follower's `RequestHeader.laptop_id`, for an origin whose stored header lacks it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,9 +142,9 @@ class Tombstone:
     handle: Annotated[str, sized(1, 64)]
     """The request's handle. One of `result_file_ids(handle)` deletes only that file of a batch."""
     seconds: _Seconds
-    """How long a copy could still exist."""
+    """How long to keep the tombstone: until every copy of the request has expired."""
     client_key_id: _AskingKey
-    """Unless None, only a request with this key id is deleted. The node that got the deletion could not check that."""
+    """Unless None, only a request of this key is deleted. The deleting node had no copy with which to check that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,10 +161,7 @@ class CopyReply:
 
 @dataclass(frozen=True, slots=True)
 class FindRequest:
-    """Asks which of these requests a node holds. Their origin then sends the caller updates.
-
-    A holder that is not the origin checks whether the origin still has the request.
-    """
+    """Asks which of these requests a node has. An origin adds the caller as a follower; a follower checks its origin."""
 
     request_ids: Annotated[tuple[WireSessionId, ...], sized(1, MAX_BATCH)]
     client_key_id: _AskingKey = None

@@ -72,14 +72,14 @@ def test_uploads_and_reserved_results_count_towards_a_keys_share(tmp_path: Path)
 
 
 @pytest.mark.parametrize(("key_id", "status"), [("", "held"), ("guest", "full")])
-def test_a_deputy_refuses_a_copy_beyond_its_keys_share(tmp_path: Path, key_id: str, status: str):
+def test_a_backup_refuses_a_copy_beyond_its_keys_share(tmp_path: Path, key_id: str, status: str):
     update = JournalUpdate(
         header_of("a", key_id), JournalVersion(1, NodeId("one")), (), 0, 9, 0, b"", size_bytes=50_000
     )
     assert ledger_of(DiskStore(tmp_path, 100_000)).receive(NodeId("one"), update, VIEW, CopyPrivacy()).status == status
 
 
-def test_a_deputy_that_has_room_does_not_call_itself_full(tmp_path: Path):
+def test_a_backup_that_has_room_does_not_call_itself_full(tmp_path: Path):
     update = JournalUpdate(header_of("a"), JournalVersion(1, NodeId("one")), (), 0, 9, 0, b"", size_bytes=10)
     receive = partial(ledger_of(DiskStore(tmp_path, 100_000)).receive, NodeId("one"), update)
     assert receive(replace(VIEW, is_departing=True), CopyPrivacy()).status == "refused"
@@ -126,7 +126,7 @@ def test_each_laptop_is_asked_before_a_copy_counts_as_the_only_one():
     ledger = ledger_of(CopyStore())
     copy = keep(ledger, "file", 10)
     for refused in ([], [copy]):
-        list(copy.holders.values())[-1].is_refusing = True
+        list(copy.followers.values())[-1].is_refusing = True
         ledger.acknowledged(copy, JournalAck("refused"), VIEW)
         assert ledger.refused_copies() == refused
 

@@ -1,4 +1,4 @@
-"""Kills, suspends and partitions the origin and the deputy of a detached request, in virtual time.
+"""Kills, suspends and partitions the origin and the backup of a detached request, in virtual time.
 
 One client reads the response, and moves to another node whenever it loses its own, and sometimes without a reason. It
 reaches both sides of a partition. In half of the runs, every takeover changes all later tokens, which is the worst
@@ -153,7 +153,7 @@ class ChaosRun:
     async def _fault(self, task_status: trio.TaskStatus[None]) -> None:
         cluster, rng = self._cluster, self._rng
         copies = [(node, requests_of(node).store.get(self._id)) for node in cluster.live() if node not in self._away]
-        role, deed = rng.choice(("origin", "origin", "deputy")), rng.choice(_DEEDS)
+        role, deed = rng.choice(("origin", "origin", "backup")), rng.choice(_DEEDS)
         chosen = [node for node, copy in copies if copy and copy.is_origin == (role == "origin")]
         task_status.started()
         if not chosen or len(copies) < 2:

@@ -73,7 +73,7 @@ async def test_a_reader_from_beyond_the_last_copy_gets_a_clear_failure(autojump_
         copy = start(origin, cluster.request(PROMPT, 200, SEED, 0))
         await read(origin, copy.request_id, events, 10)
         serve = {node: node.transport._handlers.pop(COPY) for node in cluster.nodes[:3]}
-        await read(origin, copy.request_id, events, 100)  # the stream goes on without a deputy
+        await read(origin, copy.request_id, events, 100)  # the stream goes on without a backup
         cluster.kill(origin)
         for node, handler in serve.items():
             node.transport.serve(COPY, handler)
@@ -210,15 +210,15 @@ async def test_a_reader_at_any_node_keeps_a_response_running(autojump_clock: Moc
             assert events[-1] == (b"complete" if has_reader else b"cancelled")
 
 
-async def test_a_cut_off_deputy_without_readers_does_not_cancel_the_response(autojump_clock: MockClock):
+async def test_a_cut_off_backup_without_readers_does_not_cancel_the_response(autojump_clock: MockClock):
     async with mesh(1, 3) as cluster:
         cluster.fabric.speed = replace(cluster.fabric.speed, step_seconds=0.1)  # a long response of few tokens
         await load(cluster, cluster.model, (0, 1))
-        origin, deputy = cluster.nodes[0], cluster.nodes[2]
+        origin, backup = cluster.nodes[0], cluster.nodes[2]
         copy = start(origin, cluster.request(PROMPT, 100, SEED, 0))
-        held = await requests_of(deputy).find(copy.request_id, "")
+        held = await requests_of(backup).find(copy.request_id, "")
         held.header = replace(copy.header, unread_seconds=1.0)
-        cluster.network.cut({deputy.node_id}, {node.node_id for node in cluster.nodes[:2]})
+        cluster.network.cut({backup.node_id}, {node.node_id for node in cluster.nodes[:2]})
         await cluster.until(lambda: held.is_ended)
         held.header = copy.header  # any of the three may be the origin after the partition
         cluster.network.heal()

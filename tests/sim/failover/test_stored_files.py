@@ -376,7 +376,7 @@ class _IdleWorker:
         await trio.sleep_forever()
 
 
-async def test_a_full_deputy_is_replaced_or_the_only_copy_is_reported(autojump_clock: MockClock):
+async def test_a_full_backup_is_replaced_or_the_only_copy_is_reported(autojump_clock: MockClock):
     async with mesh_of(3) as cluster:
         origin, full, other = cluster.nodes
         fill_disk(full)
