@@ -390,7 +390,7 @@ class CopyLedger:
                 self._drop_incoming(request_id)
         for copy in self.store:
             if copy.is_origin:
-                self._follow_followers(copy, changed, view)
+                self._review_followers(copy, changed, view)
             elif copy.origin in changed:
                 if copy.origin not in peers and not copy.journal.is_ended:
                     copy.waiting = Waiting("repairing", 0.0)
@@ -401,7 +401,7 @@ class CopyLedger:
         if len(self.store):  # the lost node may have been the only one with room for a second copy
             self.effects.append("refusals")
 
-    def _follow_followers(self, copy: RequestCopy, changed: Collection[NodeId], view: CopyView) -> None:
+    def _review_followers(self, copy: RequestCopy, changed: Collection[NodeId], view: CopyView) -> None:
         before = len(copy.followers)
         affected = [node for node in copy.followers if node in changed]
         for node in affected:
