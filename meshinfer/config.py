@@ -108,8 +108,7 @@ class Settings:
             metavar="FILE",
         ),
     )
-    """A file with a join code, for automated deployments. Without it, the code comes from MESHINFER_JOIN_CODE or from
-    `meshinfer join`."""
+    """A file with a join code, for automated deployments."""
 
     # --- network ---
     listen_host: str = "0.0.0.0"  # noqa: S104 - every interface; non-members get nothing but the mesh handshake
@@ -121,7 +120,7 @@ class Settings:
         zero_means="any free port",
         flag=SettingFlag(_NETWORK, "Port for other agents. 0: any free port.", metavar="PORT"),
     )
-    """Port for other agents. 0: any free port, which discovery announces."""
+    """Port for other agents. 0: any free port."""
     api_host: str = _setting(
         "127.0.0.1",
         flag=SettingFlag(
@@ -130,14 +129,11 @@ class Settings:
             metavar="HOST",
         ),
     )
-    """The API's address. `::` means all addresses, and `0.0.0.0` all of IPv4. Any address except loopback requires an API key
-    or `api_open`."""
+    """The API's address. `::` means all addresses, and `0.0.0.0` all of IPv4. Any address except loopback requires `api_key`,
+    `api_open` or `api_without_key`."""
     api_open: bool = False
-    """Accept clients with keys from other machines. `meshinfer open` sets it.
-
-    The API then listens on all addresses, unless `api_host` names one besides loopback. This machine's programs need no
-    key, unless `api_key` is set.
-    """
+    """Accept clients with keys from other machines. `meshinfer open` sets it. The API then listens on all addresses,
+    unless `api_host` names one besides loopback."""
     api_port: int = _setting(
         52415,
         maximum=65535,
@@ -158,8 +154,7 @@ class Settings:
             _API, "Allow --api-host without a key. For trusted networks only.", names=("--api-without-key",)
         ),
     )
-    """Allow an address other than loopback without a key. For trusted networks only. With `api_open`, other machines still
-    need a key."""
+    """Allow an address other than loopback without a key. For trusted networks only."""
     tls_cert: Path | None = _setting(
         None,
         aliases=("tls_certificate",),
@@ -167,7 +162,7 @@ class Settings:
     )
     """The API's certificate in PEM, followed by its chain. Other machines must then use HTTPS. It is read again when it changes."""
     tls_key: Path | None = _setting(None, flag=SettingFlag(_API, "The private key of --tls-cert.", metavar="FILE"))
-    """The private key of `tls_cert` in PEM. Not needed if the certificate file contains the key."""
+    """The private key of `tls_cert` in PEM, unless that file contains it."""
     allow_origins: tuple[str, ...] = _setting(
         (),
         flag=SettingFlag(
@@ -197,41 +192,31 @@ class Settings:
         flag=SettingFlag(_API, "Fetch images that requests name by URL, also from local networks; also {variable}."),
     )
     """Fetch the images that requests name by an http or https URL. Clients can then reach this node's networks through it."""
+    # Off, because the rejection makes coding agents compact their conversation.
     truncate_chats: bool = False
-    """Drop the oldest turns of a conversation that is too long, unless its request forbids that.
-
-    Off: the OpenAI and Anthropic routes reject such a request, which makes coding agents compact their conversation.
-    """
+    """Drop the oldest turns of a conversation that is too long, unless its request forbids that."""
     truncate_embeddings: bool = False
-    """Truncate an input of `/v1/embeddings` that is too long for the model. Off: the request is rejected."""
+    """Truncate an input of `/v1/embeddings` that is too long, instead of rejecting it."""
     check_token_ids: bool = True
     """Reject token ids for an embedding model if they appear to come from another tokenizer."""
+    # A long conversation has a few MB, and 5 MB more per photo. Raising it lets an unchecked request use more memory.
     api_body_limit_bytes: int = _setting(128 * 1024**2, minimum=1)
-    """Size limit for an HTTP request. A long conversation has a few MB, and 5 MB more for each photo. Raising it lets a request
-    use more memory before it is checked."""
+    """Size limit for an HTTP request."""
+    # An early failure can still return an error status. Raising it risks timeouts in clients and proxies (strictest: 10 s).
     api_first_token_wait_seconds: float = 8.0
-    """How long a streamed response delays its HTTP status while waiting for the first token.
-
-    An early failure can then still return an error status. Raising it risks timeouts in clients and proxies (the
-    strictest known: 10 s).
-    """
+    """How long a streamed response delays its HTTP status while waiting for the first token."""
     api_heartbeat_seconds: float = _setting(8.0, minimum=0.001)
     """Interval between heartbeats while a streamed response produces no tokens."""
     api_heartbeat_as_delta: bool = False
     """Send heartbeats as empty deltas, for clients that cannot parse comments in event streams."""
     request_deadline_seconds: float = _setting(0.0, zero_means="no limit")
     """Time limit for a whole request, including placing and loading the model. 0: none."""
+    # Loading, prefill, new tokens and the work of other requests that it waits for all count as progress.
     request_stall_seconds: float = 600.0
-    """A request fails after this time without progress.
-
-    Loading, prefill, new tokens and the work of other requests that it waits for all count as progress. The limit is
-    extended for models above 40 GB. 0: never.
-    """
+    """A request fails after this time without progress, or later with a model above 40 GB. 0: never."""
+    # This node keeps its own layers loaded meanwhile.
     node_wait_seconds: float = _setting(600.0, name="node_wait", zero_means="never wait")
-    """How long a response waits for a missing laptop that its model needs.
-
-    This node keeps its own layers loaded meanwhile. 0: never wait.
-    """
+    """How long a response waits for a missing laptop that its model needs. 0: never wait."""
     peers: tuple[str, ...] = _setting(
         (),
         flag=SettingFlag(
@@ -268,14 +253,11 @@ class Settings:
     )
     """Allow MLX's own channels between nodes that run a model together. They are neither encrypted nor authenticated."""
 
+    # 1.2 Mbit/s on average. Round trips take 1.4 MB per link. A first bandwidth probe takes 1 to 2 MB at 100 Mbit/s and
+    # 15 to 20 MB at 1 Gbit/s, so sixteen laptops on a gigabit switch need 300 MB at first. Probes repeat every ten minutes
+    # within this limit. Raising it detects changes of idle links sooner, at the expense of other traffic.
     probe_bytes_per_hour: int = PROBE_BYTES_PER_HOUR
-    """Limit for the traffic of link measurements per hour, sent and received: 1.2 Mbit/s on average.
-
-    Round trips take 1.4 MB per link. The first bandwidth probe of a link takes 1 to 2 MB at 100 Mbit/s and 15 to 20 MB
-    at 1 Gbit/s, so sixteen laptops on a gigabit switch need 300 MB at first. Probes are repeated every ten minutes as
-    far as this limit allows. Raising it detects changes of idle links sooner, at the expense of other traffic. 0:
-    measure bandwidth only from inference traffic.
-    """
+    """Limit for the traffic of link measurements, sent and received. 0: measure bandwidth only from inference traffic."""
 
     # --- machine ---
     models_dir: Path | None = _setting(
@@ -322,10 +304,12 @@ class Settings:
 
     `--memory 50%` sets it. 0: none.
     """
+    # Raising it wastes memory; lowering it risks swapping.
     memory_reserve: float = _setting(0.1, maximum=0.99)
-    """Share of usable memory that is never leased. Raising it wastes memory; lowering it risks swapping."""
-    runner_overhead_bytes: int = RUNNER_OVERHEAD_BYTES
-    """Memory of a runner besides its arrays: Python, libraries, freed memory and copies of inputs."""
+    """Share of usable memory that models never get."""
+    runner_overhead_bytes: int = RUNNER_OVERHEAD_BYTES  # Python, libraries, freed memory and copies of inputs
+    """Memory of a runner besides its arrays."""
+    # The default leaves a minute or two of work.
     leave_at_battery_percent: float = _setting(
         5.0,
         name="leave_at_battery",
@@ -335,10 +319,7 @@ class Settings:
             _MACHINE, "Leave, as with Ctrl-C, when the battery discharges to this level. 0: never.", metavar="PERCENT"
         ),
     )
-    """Leave the mesh when the battery discharges to this percentage.
-
-    The default leaves a minute or two of work. 0: never.
-    """
+    """Leave the mesh when the battery discharges to this percentage. 0: never."""
     stay_awake: bool = _setting(
         True,
         variable="MESHINFER_STAY_AWAKE",
@@ -432,8 +413,8 @@ class Settings:
             names=("--kv-cache", "--kv-cache-type"),
         ),
     )
-    """Format of the KV cache of models that this node loads. `auto`: f16, or q8 if the model or the context does not fit
-    otherwise."""
+    """Format of the KV cache of models that this node loads: `f32`, `f16` or `q8`. `auto`: f16, or q8 if the model or the
+    context does not fit otherwise."""
     engine: Literal["auto", "mlx", "llama"] = _setting(
         "auto",
         aliases=("engines",),
@@ -442,36 +423,22 @@ class Settings:
             _MACHINE, "The engine that this node offers; also {variable}. auto: MLX, and llama.cpp if it is installed."
         ),
     )
-    """The engine that this node offers. `auto`: MLX, and llama.cpp if it is installed."""
+    """The engine that this node offers: `mlx` or `llama`. `auto`: MLX, and llama.cpp if it is installed."""
+    # `int8` has a slightly higher loss, and is what llama.cpp always uses.
     prefill_activations: Literal["auto", "int16", "int8"] = "auto"
-    """Precision of activations in MLX's CPU kernels. The llama.cpp engine ignores this.
-
-    `int8` is faster with quantised weights, at a slightly higher loss, and is what llama.cpp uses. `auto` is `int8`, but
-    decodes in 16 bits if a model has a sliding window or large unquantised matrices.
-    """
+    """Precision of activations in MLX's CPU kernels: `int16`, or the faster `int8`. `auto` is `int8`, but decodes in 16 bits
+    if a model has a sliding window or large unquantised matrices."""
     llama_kernels: bool = _setting(True, variable="MESHINFER_LLAMA_KERNELS")
     """Let llama.cpp use meshinfer's CPU kernels where they are faster. Off also prevents the download of their compiler."""
     speculative_decoding: bool = True
-    """Use speculative decoding.
-
-    Off: this node's models and requests use no draft model, MTP head or prompt lookup, and pulls download none.
-    """
+    """Use draft models, MTP heads and prompt lookup for this node's models and requests. Off: pulls download none."""
     mtp: bool = True
-    """Use a model's multi-token prediction head for speculative decoding.
-
-    Off: models with layers on this node do not use the head.
-    """
+    """Use a model's multi-token prediction head for speculative decoding, if all of its nodes allow that."""
     prefill_chunk_tokens: int = _setting(512, minimum=1)
-    """Maximum tokens per prefill step.
-
-    If all of a model's nodes keep the default, a mixture of experts may use up to 4,096. If any node changes it, the
-    lowest changed value applies.
-    """
+    """Maximum tokens per prefill step. The lowest changed value of a model's nodes applies. Without one, a mixture of
+    experts may use up to 4,096."""
     instances_per_model: int = _setting(4, minimum=1)
-    """Maximum number of instances of a model that are placed on separate nodes for parallel requests.
-
-    1: no extra instances. With any higher value, an embedding model or reranker may get an instance on every node.
-    """
+    """The most instances of a model for parallel requests. Above 1, embedding models and rerankers may run on every node."""
     keep_alive_seconds: float = _setting(
         0.0,
         name="keep_alive",
@@ -497,19 +464,16 @@ class Settings:
         ),
     )
     """Models that are loaded at the start and never evicted."""
+    # The default covers two call timeouts (for the other nodes' leases and for the commit) plus one second. Raising it
+    # blocks memory for longer when the planning node stops responding.
     lease_seconds: float = _setting(7.0, minimum=0.001)
-    """Time after which memory that was leased for a placement, but never committed, is released.
-
-    The default covers two call timeouts (for the other nodes' leases and for the commit) plus one second. Raising it
-    blocks memory for longer when the planning node stops responding.
-    """
+    """Time after which memory that was leased for a placement, but never committed, is released."""
+    # Raising it delays trying the next node or placement.
     call_timeout_seconds: float = _setting(3.0, minimum=0.001)
-    """Time limit for a control call to a live node. Raising it delays trying the next node or placement."""
+    """Time limit for a control call to a live node."""
+    # This saves 1 s when layers are loaded, which is most of the pause in a failover that has to load them.
     spare_runner: bool = True
-    """Keep one idle runner process while there is memory for it (`runner_overhead_bytes`), unless the agent is dormant.
-
-    This saves 1 s when layers are loaded, which is most of the pause in a failover that has to load them.
-    """
+    """Keep one idle runner process while there is memory for it, unless the agent is dormant."""
     standby: bool = True
     """Preload the layers that this node would take over in a failover, if it has spare memory and is plugged in."""
     check_gpus: bool = _setting(True, variable="MESHINFER_CHECK_GPUS")
@@ -519,16 +483,13 @@ class Settings:
     expert_cache_bytes: int = _setting(
         0, name="expert_cache_size", variable="MESHINFER_EXPERT_CACHE_SIZE", zero_means="off"
     )
-    """VRAM for llama.cpp's cache of experts that reside in RAM, such as 6GiB.
-
-    The cache can slow a model down, so compare first with `meshinfer bench MODEL --expert-cache SIZE`.
-    """
+    """VRAM for llama.cpp's cache of experts in RAM. It can slow a model down: compare with `meshinfer bench --expert-cache`."""
     shared_prefill: bool = True
     """Let idle nodes compute some layers of long prompts. If off, this node neither helps nor gets help."""
     load_stall_seconds: float = _setting(60.0, minimum=0.001)
     """Terminate a runner if its loading makes no progress for this long."""
     request_queue_limit: int = _setting(64, minimum=1)
-    """Maximum number of concurrent requests that this node accepts from clients. Further requests get HTTP 429."""
+    """The most requests that this node accepts at once. Further ones get HTTP 429."""
     dormant_after_seconds: float = _setting(60.0, zero_means="never")
     """The agents become dormant when none of them has had a request or a transfer for this long."""
 

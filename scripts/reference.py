@@ -10,7 +10,8 @@ from typer.main import get_command
 
 from meshinfer.cli.agents.up_options import flag_names
 from meshinfer.cli.app import app
-from meshinfer.cli.configuration.settings import descriptions, format_value, kinds, shown_name
+from meshinfer.cli.commands.config import _COMMON as EVERYDAY_SETTINGS
+from meshinfer.cli.configuration.settings import descriptions, field_named, format_value, kinds, shown_name
 from meshinfer.config import SPECS, Settings
 from meshinfer.system.host import LINUX_RUNNER_BYTES
 
@@ -73,11 +74,17 @@ def _options(command: Any) -> Iterator[str]:
 
 def _settings() -> str:
     defaults, about = Settings(home=Path(), runner_overhead_bytes=LINUX_RUNNER_BYTES), descriptions()
-    rows = (
-        (f"`{shown_name(field)}`", format_value(field, getattr(defaults, field)), about[field], _overrides(field))
-        for field in kinds()
-    )
-    return _table(("setting", "default", "meaning", "option of `up`, variable"), rows)
+    everyday = [field_named(name) for name in EVERYDAY_SETTINGS]
+
+    def table(fields: Iterable[str]) -> str:
+        rows = (
+            (f"`{shown_name(field)}`", format_value(field, getattr(defaults, field)), about[field], _overrides(field))
+            for field in fields
+        )
+        return _table(("setting", "default", "meaning", "option of `up`, variable"), rows)
+
+    others = table(field for field in kinds() if field not in everyday)
+    return f"## Everyday settings\n\n{table(everyday)}\n\n## Settings that few people need\n\n{others}"
 
 
 def _overrides(field: str) -> str:
