@@ -10,7 +10,7 @@ from typer.main import get_command
 
 from meshinfer.cli.agents.up_options import flag_names
 from meshinfer.cli.app import app
-from meshinfer.cli.commands.config import _COMMON as EVERYDAY_SETTINGS
+from meshinfer.cli.commands.config import EVERYDAY_SETTINGS
 from meshinfer.cli.configuration.settings import descriptions, field_named, format_value, kinds, shown_name
 from meshinfer.config import SPECS, Settings
 from meshinfer.system.host import LINUX_RUNNER_BYTES

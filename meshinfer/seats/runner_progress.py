@@ -12,7 +12,7 @@ and its whole instance waits. Its own agent should detect that before the first 
 A suspended or overloaded machine delays all its processes. So checks and heartbeats that are late themselves do not
 count against a runner, and the limits grow with its usual heartbeat gaps and step times.
 
-A runner that is loading gets more time (docs/internals/cache-and-failover.md has the reasons for all limits):
+A runner that is loading gets more time:
 
     silent    after three times as long, since the disk and other processes' memory delay it
     stalled   it has not finished a layer in the time that the layer's size allows

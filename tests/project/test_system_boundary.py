@@ -12,7 +12,7 @@ import pytest
 import meshinfer
 
 PACKAGE = Path(meshinfer.__file__).parent
-EXEMPT = {"system", "testing", "_vendor"}
+EXEMPT = {"system", "_vendor"}
 ATTRIBUTE = re.compile(
     r"sys\.platform|os\.name|host\.is_(linux|macos|windows)"
     r"|mimetypes\.\w+"  # Windows has them in the registry, where some programs make .js text/plain
@@ -20,8 +20,8 @@ ATTRIBUTE = re.compile(
     r"|socket\.(socketpair|send_fds|recv_fds|SCM_RIGHTS|AF_UNIX|TCP_(KEEP\w+|INFO|USER_TIMEOUT|WINDOW_CLAMP))"
     r"|lowlevel\.FdStream|lowlevel\.open_process|trio\.(open_signal_receiver|run_process)"
 )
-ALLOWED = {"engine/mlx/": "host.is_linux"}
-"""MLX is built differently for each system, and the CPU kernels replace its functions by ELF symbol interposition."""
+ALLOWED = {"engine/mlx/": "host.is_linux", "extras/simulator/": "/dev/shm"}
+"""MLX is built differently for each system. The simulator keeps its homes in memory where that folder exists."""
 SYSTEMS = {"linux", "darwin", "win32", "windows"}
 KEYWORDS = {"pass_fds", "preexec_fn"}
 OPENS_FILE = re.compile(r"(read_text|write_text|open|TemporaryFile)\(")

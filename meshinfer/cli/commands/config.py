@@ -51,7 +51,17 @@ from meshinfer.transport.home_lock import agent_runs
 app = App(rich_markup_mode="markdown")
 
 _HIDDEN = "********"
-_COMMON = ("name", "memory", "models_dir", "context", "keep_alive", "api_host", "api_port", "api_key", "peers")
+EVERYDAY_SETTINGS = (
+    "name",
+    "memory",
+    "models_dir",
+    "context",
+    "keep_alive",
+    "api_host",
+    "api_port",
+    "api_key",
+    "peers",
+)
 
 
 def _setting_names(incomplete: str) -> list[str]:
@@ -91,7 +101,7 @@ def list_settings(context: typer.Context, home: HomeOption = None, as_json: Json
 
 def _print_settings(place: Path, *, is_brief: bool) -> None:
     chosen, about = chosen_values(place), descriptions()
-    common = dict.fromkeys([*(field for field in kinds() if field in chosen), *map(field_named, _COMMON)])
+    common = dict.fromkeys([*(field for field in kinds() if field in chosen), *map(field_named, EVERYDAY_SETTINGS)])
     advanced = [field for field in kinds() if field not in common]
 
     def table_of(title: str, fields: Iterable[str]) -> Table:
