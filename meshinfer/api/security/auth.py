@@ -5,7 +5,7 @@ The first row that applies gives the role of a request. `access` has the routes 
 | the request                                                               | role                    |
 |---------------------------------------------------------------------------|-------------------------|
 | has the owner's key: as Bearer or Basic, in `KEY_HEADERS`, or as a cookie | owner                   |
-| has a client's key (`client_keys`) or its `failover` token, likewise      | guest                   |
+| has a client's key (`client_keys`) or its `page_tokens` token, likewise   | guest                   |
 | has a removed or mistyped client's key, or the node requires a key        | stranger                |
 | comes from another address than loopback, and `api_open` is set           | stranger                |
 | was not forwarded, and `api_without_key` is set                           | owner                   |

@@ -121,7 +121,7 @@ def test_a_failed_allocation_is_no_damaged_model(
 
 
 FAILING_RUNNER = """
-from meshinfer import runner
+from meshinfer.runner import main as runner
 runner.prepare_process(only_models=True)
 from meshinfer.engine.mlx.stepping import MlxStage
 def fail(*_):
@@ -148,7 +148,7 @@ def test_a_runner_reports_a_failed_allocation_in_a_step(tmp_path: Path) -> None:
 
 RUNNER_ON_A_GPU = """
 import dataclasses, pathlib
-from meshinfer import runner
+from meshinfer.runner import main as runner
 from meshinfer.engine.mlx import engine
 platform = dataclasses.replace(engine.prepare_process(only_models=True), computes_float32=False)
 engine.prepare_process = lambda **_: platform
