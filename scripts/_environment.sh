@@ -284,7 +284,7 @@ _install() {
 _load_libraries() (
     unset PYTHONDONTWRITEBYTECODE
     export MESHINFER_KERNELS=off
-    "$PYTHON" -P -c 'import meshinfer.transport.libp2p, meshinfer.agent, meshinfer.cli.app, meshinfer.text.model' &
+    "$PYTHON" -P -c 'import meshinfer.transport.libp2p, meshinfer.agent.main, meshinfer.cli.app, meshinfer.text.model' &
     "$PYTHON" -P -m meshinfer.runner accelerator || CUDA_VISIBLE_DEVICES='' "$PYTHON" -P -m meshinfer.runner accelerator || exit 1
     wait $!
 )

@@ -194,7 +194,7 @@ def _install_meshinfer(environment: WineEnvironment, version: str, files: Mappin
     content["meshinfer.pth"] = b"import site; site.addsitedir('C:/')\n"  # a session names its checkout there
     _install_wheel(environment, "meshinfer", version, content)
     # Fills the bytecode cache, so that the first agent starts in time.
-    _run(environment, "-c", "import mlx.core, meshinfer.agent, trio; trio.run(trio.sleep, 0)")
+    _run(environment, "-c", "import mlx.core, meshinfer.agent.main, trio; trio.run(trio.sleep, 0)")
 
 
 def _install_llama(environment: WineEnvironment) -> None:

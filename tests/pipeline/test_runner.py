@@ -399,7 +399,7 @@ def test_short_jobs_print_one_line_of_json(model: Path, tmp_path: Path):
 
 
 def test_a_short_job_starts_without_the_pipeline():
-    code = "import sys, meshinfer.runner; print(*sys.modules)"
+    code = "import sys, meshinfer.runner.main; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"meshinfer.pipeline", "numpy"} & {*modules}
 

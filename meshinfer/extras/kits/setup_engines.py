@@ -20,7 +20,7 @@ from meshinfer.system.kit.contents import CUDA, SOFTWARE, KitContents, KitFile, 
 from meshinfer.system.kit.installation import this_system
 from meshinfer.system.processes import module_command, run_tool, without_secrets
 
-_LOADS = "import meshinfer.transport.libp2p, meshinfer.agent"
+_LOADS = "import meshinfer.transport.libp2p, meshinfer.agent.main"
 
 
 def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earlier: Path) -> None:

@@ -75,7 +75,7 @@ def test_text_and_rtf_pass_through_the_process(reader: DocumentProcess):
 
 @pytest.mark.ci
 def test_the_agent_loads_none_of_the_libraries():
-    code = "import sys, meshinfer.agent, meshinfer.api.app, meshinfer.transport.libp2p; print(*{'anydoc', 'chardet', 'lxml', 'pypdfium2', 'PIL'} & {*sys.modules})"
+    code = "import sys, meshinfer.agent.main, meshinfer.api.app, meshinfer.transport.libp2p; print(*{'anydoc', 'chardet', 'lxml', 'pypdfium2', 'PIL'} & {*sys.modules})"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.strip() == ""
 
 
