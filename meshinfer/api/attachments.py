@@ -17,7 +17,8 @@ from meshinfer.api.images.parts import left_out, question_parts, sources_in, wit
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.preparation import RequestContext, workload_of
 from meshinfer.api.prompting.prompts import LaidOutImages
-from meshinfer.base.errors import MeshinferError, MissingExtra, NoRoom
+from meshinfer.base.errors import MissingExtra, NoRoom
+from meshinfer.base.nurseries import alongside
 from meshinfer.config import Settings
 from meshinfer.failover.absences import NodeAway
 from meshinfer.planning.model_card import ModelCard
@@ -91,15 +92,8 @@ class Attachments:
         workload = workload_of(request, card, self.settings)
         sizes = [(image.width, image.height) for image in images]
         priority, key_id = self.context.priority, self.client_key_id
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._report_loading, card)
-            try:
-                layouts = await self.backend.image_layouts(card.model_id, workload, sizes, priority, key_id)
-            except MeshinferError as error:  # re-raised outside the nursery, to avoid an exception group
-                layouts = error
-            nursery.cancel_scope.cancel()
-        if isinstance(layouts, MeshinferError):
-            raise layouts
+        async with alongside(lambda _: self._report_loading(card)):
+            layouts = await self.backend.image_layouts(card.model_id, workload, sizes, priority, key_id)
         return list(zip(images, layouts, strict=True))
 
     async def _report_loading(self, card: ModelCard) -> None:

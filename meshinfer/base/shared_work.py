@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 import trio
 
 from meshinfer.base.errors import MeshinferError, NodeLeaving
+from meshinfer.base.nurseries import TaskHost
 
 log = logging.getLogger(__name__)
 
@@ -31,21 +32,11 @@ class _Job:
     error: Exception | None = None
 
 
-class SharedWork(Generic[K]):
+class SharedWork(TaskHost, Generic[K]):
     """Runs each job in its own task: in the nursery of `run` if that is active, otherwise as a system task."""
 
     def __init__(self) -> None:
         self._jobs: list[_Job] = []
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self) -> None:
-        """Provide the nursery in which the jobs run, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._nursery = None
 
     async def result(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
         """Wait for the running job with this key and return its result. Start `work` if there is no such job."""

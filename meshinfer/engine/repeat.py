@@ -65,7 +65,7 @@ def repeat(
             discarded. If that leaves none, all runs are used and the spread is reported as 1.
     """
     begin = now()
-    warm_up = _timed(run, timer)
+    warm_up = timed(run, timer)
     longest = now() - begin
     seconds: list[float] = []
     undisturbed: list[tuple[float, float]] = []  # (end time, duration) of each run
@@ -77,7 +77,7 @@ def repeat(
 
     while (before := now()) - begin + longest <= allowed_seconds:
         waited_before = waited()
-        seconds.append(_timed(run, timer))
+        seconds.append(timed(run, timer))
         end, wait = now(), waited() - waited_before
         longest = max(longest if len(seconds) > 1 else 0.0, end - before)
         if wait > DISTURBED_SHARE * seconds[-1]:
@@ -102,7 +102,7 @@ def less_overheads(seconds: float, overheads: float, *, is_cpu: bool) -> float:
     return max(seconds - overheads, (0.5 if is_cpu else 0.1) * seconds, 1e-9)
 
 
-def _timed(run: Callable[[], object], timer: Clock) -> float:
+def timed(run: Callable[[], object], timer: Clock) -> float:
     before = timer()
     run()
     return timer() - before

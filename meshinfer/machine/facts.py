@@ -24,6 +24,7 @@ import trio
 import meshinfer
 from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
+from meshinfer.base.nurseries import alongside
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.config import CUDA_RUNNER_OVERHEAD_BYTES, RUNNER_OVERHEAD_BYTES, Settings
 from meshinfer.machine.speed_process import ENGINE_VARIABLES
@@ -40,7 +41,7 @@ from meshinfer.system.host import has_symbol_interposition, has_unified_memory, 
 from meshinfer.system.native.c_runtime import has_mlx_ring, runtime_advice
 from meshinfer.system.native.kernel_compiler import ARITHMETIC
 from meshinfer.system.network.rdma import has_rdma
-from meshinfer.system.processes import ChildOutput, last_line
+from meshinfer.system.processes import last_line
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
 log = logging.getLogger(__name__)
@@ -248,15 +249,11 @@ def _read_cached(cache_file: Path, key: str) -> EngineFacts | None:
 
 
 async def _ask_engine() -> EngineFacts:
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(_log_why_it_takes_long)
-        try:
-            done: ChildOutput[bytes] | OSError | None = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
-        except OSError as error:
-            done = error
-        nursery.cancel_scope.cancel()
-    if isinstance(done, OSError):
-        raise MeshinferError(f"the engine cannot be started: {done}", do=_TRY_AGAIN) from done
+    try:
+        async with alongside(lambda _: _log_why_it_takes_long()):
+            done = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
+    except OSError as error:
+        raise MeshinferError(f"the engine cannot be started: {error}", do=_TRY_AGAIN) from error
     if done is None:
         raise DeadlineExceeded(f"the engine did not respond within {ENGINE_ANSWER_SECONDS:.0f} s", do=_TRY_AGAIN)
     output, errors = (text.decode(errors="replace").strip() for text in (done.stdout, done.stderr))

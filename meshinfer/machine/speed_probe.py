@@ -29,6 +29,7 @@ import trio
 
 from meshinfer.base.backoff import Backoff
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.nurseries import alongside
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.machine.calibration import Calibration
 from meshinfer.machine.slow_models import SlowModels
@@ -207,17 +208,9 @@ class SpeedProbe:
             self._times_yielded += 1
             scope.cancel()
 
-        outcome: SpeedReport | MeshinferError | None = None
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(give_way, nursery.cancel_scope)
-            try:
-                outcome = await self._ask(question)
-            except MeshinferError as error:  # re-raised below, or the nursery would wrap it in an exception group
-                outcome = error
-            nursery.cancel_scope.cancel()
-        if isinstance(outcome, MeshinferError):
-            raise outcome
-        return outcome
+        async with alongside(give_way):
+            return await self._ask(question)
+        return None
 
     async def _ask(self, question: ProbeQuestion) -> SpeedReport:
         report = await self._ports.ask(question)

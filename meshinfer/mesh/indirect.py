@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 import trio
-from trio import TaskStatus
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.nurseries import TaskHost
 from meshinfer.mesh.membership_events import OthersDoNot, OthersReach
 from meshinfer.mesh.pinger import FOR_ANOTHER
 from meshinfer.transport.base import Transport
@@ -38,7 +38,7 @@ ROUND_TRIPS = 2
 REQUEST_BYTES = 256
 
 
-class IndirectProbes:
+class IndirectProbes(TaskHost):
     """Sends and answers indirect probe requests."""
 
     def __init__(
@@ -59,19 +59,9 @@ class IndirectProbes:
         """
         self._transport, self._relays, self._on_event, self._rng = transport, relays, on_event, rng
         self._extra_rtt_seconds = extra_rtt_seconds
-        self._nursery: trio.Nursery | None = None
         self._asking: set[NodeId] = set()
         """Targets with a probe in progress."""
         transport.serve(PING_FOR_ME, self._answer)
-
-    async def run(self, *, task_status: TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            task_status.started()
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._nursery = None  # the nursery is closing and accepts no more tasks
 
     def ask(self, target: NodeId) -> None:
         """Start an indirect probe, unless one of `target` is in progress. The outcome goes to `on_event`."""

@@ -30,6 +30,7 @@ import trio
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.nurseries import TaskHost
 from meshinfer.system.network.sockets import is_own_address
 from meshinfer.transport.addresses import parse_address
 from meshinfer.transport.base import Transport
@@ -79,7 +80,7 @@ class _Link:
         return self.echoes_stall or (self.silent_ends >= _SILENT_ENDS and now < self.series_until)
 
 
-class StallWatch:
+class StallWatch(TaskHost):
     """Checks the direct links to other machines, sets their packet sizes, and warns of stalls.
 
     Args:
@@ -101,16 +102,6 @@ class StallWatch:
         self._addresses, self._called, self._warn = addresses, called, warn
         self._links: dict[NodeId, _Link] = {}
         self._warnings = {WarningTopic.SMALL_PACKETS: "", WarningTopic.STALLED_LINK: ""}
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            task_status.started()
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._nursery = None
 
     def stalls(self, peer: NodeId) -> bool:
         """Whether `peer` runs, but its connections stall at every packet size."""

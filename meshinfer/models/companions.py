@@ -19,6 +19,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
+from meshinfer.base.nurseries import alongside
 from meshinfer.base.polling import wait_until
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import KNOWN_HEADS, companion_of, held_as
@@ -62,13 +63,11 @@ def pulling_beside(
     async def get() -> None:
         nonlocal heard_at
         heard_at = time.monotonic()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cancel_when_stalled, nursery.cancel_scope)
+        async with alongside(cancel_when_stalled):
             try:
                 await pull_in_process(companion, root, note, check_for_update=False)
             except (MeshinferError, OSError) as error:
                 log.debug("%s is not pulled: %s", companion, error)
-            nursery.cancel_scope.cancel()
 
     thread, once = threading.Thread(target=trio.run, args=(get,), name="companion"), threading.Lock()
 

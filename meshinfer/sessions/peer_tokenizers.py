@@ -17,6 +17,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError, MissingExtra, NoRoom, PeerLost, ProtocolError, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.nurseries import alongside
 from meshinfer.base.polling import wait_until
 from meshinfer.failover.absences import Absences, NodeAway
 from meshinfer.failover.waiting import BRIEF_SECONDS
@@ -147,22 +148,14 @@ class MeshTextLibrary(TextLibrary):
 
     async def _call(self, peer: NodeId, payload: bytes) -> bytes:
         mesh = self._node.mesh
-        outcome: bytes | MeshinferError = PeerLost("it does not respond")
 
         async def cancel_when_silent(scope: trio.CancelScope) -> None:
             await wait_until(lambda: peer in mesh.doubtful() or peer not in mesh.topology().by_id, _POLL_SECONDS)
             scope.cancel()
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(cancel_when_silent, nursery.cancel_scope)
-            try:
-                outcome = await mesh.call(peer, TOKENIZE, payload, _CALL_SECONDS)
-            except MeshinferError as error:  # re-raised below, or the nursery would wrap it in an exception group
-                outcome = error
-            nursery.cancel_scope.cancel()
-        if isinstance(outcome, MeshinferError):
-            raise outcome
-        return outcome
+        async with alongside(cancel_when_silent):
+            return await mesh.call(peer, TOKENIZE, payload, _CALL_SECONDS)
+        raise PeerLost("it does not respond")
 
     async def _on_request(self, peer: NodeId, payload: bytes) -> bytes:
         request = decode(TokenizeRequest, payload)

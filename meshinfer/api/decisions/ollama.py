@@ -16,7 +16,6 @@ from meshinfer.api.decisions.questions import (
     DecisionInput,
     DecisionQuestion,
     OptionProbabilities,
-    as_text,
     is_blank,
     option_text,
     parsed_body,
@@ -37,6 +36,7 @@ from meshinfer.api.parameters.request_fields import (
 )
 from meshinfer.api.spec.endpoints import described
 from meshinfer.base.errors import MeshinferError
+from meshinfer.text.templates.conversation import as_text
 
 _Content = Annotated[Any, WithJsonSchema({"type": ["string", "object", "array"]})]
 _OPTIONS = Field(min_length=2, max_length=MAX_OPTIONS)

@@ -21,7 +21,6 @@ from meshinfer.api.decisions.questions import (
     DecisionInput,
     DecisionQuestion,
     OptionProbabilities,
-    as_text,
     is_blank,
     option_text,
     parsed_body,
@@ -43,6 +42,7 @@ from meshinfer.api.parameters.request_fields import (
     text_field,
 )
 from meshinfer.api.spec.endpoints import described
+from meshinfer.text.templates.conversation import as_text
 
 _OPTIONS = Field(min_length=2, max_length=MAX_OPTIONS)
 _SYSTEM_ROLES = ("system", "developer")

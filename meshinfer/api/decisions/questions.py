@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
@@ -139,11 +138,6 @@ def parsed_question(types: Mapping[str, type[_Model]], given: Any, path: str) ->
         raise BadParameter(f"{path}.type", what_is(f"{path}.type", kind), expected=" or ".join(map(repr, types)))
     refuse_misspelt(given, types[kind].model_fields, path)
     return validated(types[kind], without_nulls(given), path)
-
-
-def as_text(value: Any) -> str:
-    """A text as it is, and any other JSON value as JSON."""
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def option_text(name: str, description: str | None) -> str:

@@ -7,12 +7,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.engine.interface import Array
-from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.scheduling.scheduler import Scheduler
-from meshinfer.pipeline.scheduling.turns import reply_with_layout, submit_ahead, take_turn
+from meshinfer.pipeline.scheduling.turns import submit_ahead, take_turn
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_encoding import ImageEncoding
-from meshinfer.wire.records import AskLayout
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
 
@@ -46,9 +44,6 @@ class FirstStage(Scheduler):
     def turn(self) -> None:
         """Carry out the next action. Raises PipelineBroken if no session can continue."""
         take_turn(self, self._stage, self._run_step, self._wait, self._now)
-
-    def send_layout(self, ask: AskLayout, channel: Channel) -> None:
-        reply_with_layout(self, ask, channel)
 
     def run_ahead(self, control: StepControl, tokens: Array) -> None:
         submit_ahead(self, self._stage, control, tokens)

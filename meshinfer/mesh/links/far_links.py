@@ -19,6 +19,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.nurseries import TaskHost
 from meshinfer.mesh.neighbours import FULL_MESH_NODES
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.base import Transport
@@ -35,7 +36,7 @@ CONNECT_SECONDS = 1.0
 """Time allowed for connecting to a link's source node before the request to measure is retried."""
 
 
-class FarLinks:
+class FarLinks(TaskHost):
     """Requests measurements of links between unconnected nodes, at this node and at others."""
 
     def __init__(
@@ -59,17 +60,7 @@ class FarLinks:
         """The nodes to which planners want links measured, oldest request first. At most `MAX_WANTED` are kept."""
         self._asked_at: dict[NodeId, float] = {}
         """When this node last sent a link measurement request to each other node."""
-        self._nursery: trio.Nursery | None = None
         transport.serve(LINKS_WANTED, self._on_wanted)
-
-    async def run(self) -> None:
-        """Run the requests to other nodes until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._nursery = None  # the nursery is closing and accepts no more tasks
 
     def want(self, pairs: Iterable[tuple[NodeId, NodeId]]) -> None:
         """Request measurements of the links between these node `pairs`, unless they are already known."""

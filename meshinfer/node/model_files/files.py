@@ -26,6 +26,7 @@ from meshinfer.base.errors import (
 )
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
+from meshinfer.base.nurseries import alongside
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import format_bytes, format_layers
@@ -510,7 +511,7 @@ async def keep_spare_copies(
     async def wanted(placement: Placement) -> Sequence[tuple[int, int]]:
         return await missing(placement) if may_copy(placement) else ()
 
-    async def cancel_if_unwanted(scope: trio.CancelScope, placement: Placement, start: int, end: int) -> None:
+    async def cancel_if_unwanted(placement: Placement, start: int, end: int, scope: trio.CancelScope) -> None:
         while may_copy(placement):
             with trio.move_on_after(LOOK_SECONDS):
                 await wait_until(lambda: not may_copy(placement), _STOP_POLL_SECONDS)
@@ -535,11 +536,9 @@ async def keep_spare_copies(
                     continue
                 what = f"{format_layers([(start, end)])} of {placement.model_id}"
                 log.info("copying %s, to take them over if their node is lost", what)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(cancel_if_unwanted, nursery.cancel_scope, placement, start, end)
+                async with alongside(partial(cancel_if_unwanted, placement, start, end)):
                     try:
                         await copy(placement, start, end)
                     except (MeshinferError, OSError) as error:
                         log.warning("no second copy of %s: %s", what, error)
                         retry_at[layers] = trio.current_time() + RETRY_SECONDS
-                    nursery.cancel_scope.cancel()

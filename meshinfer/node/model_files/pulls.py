@@ -18,6 +18,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError, NodeLeaving, Refused
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.nurseries import TaskHost
 from meshinfer.models.forms import ChosenForm, error_of_both, fallback_note, is_unavailable
 from meshinfer.models.progress import Progress, Stopped, TransferMeter
 from meshinfer.topology.card import TransferReport
@@ -126,7 +127,7 @@ class Pull(Transfer):
             raise self.error
 
 
-class Pulls:
+class Pulls(TaskHost):
     """Starts and tracks this node's pulls. Failed background pulls stay listed, so that users can see the error."""
 
     def __init__(
@@ -141,16 +142,6 @@ class Pulls:
         self._get, self._spread = get, spread
         self._transfers = transfers or Transfers()
         self._by_model: dict[ModelId, Pull] = {}
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self) -> None:
-        """Run pulls until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._nursery = None
 
     def all(self) -> tuple[Pull, ...]:
         return tuple(self._by_model.values())

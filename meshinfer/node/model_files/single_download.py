@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 import trio
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.nurseries import alongside
 from meshinfer.base.polling import wait_until
 from meshinfer.models.progress import Progress
 from meshinfer.models.sources.other_stores import find_model
@@ -90,7 +91,7 @@ class SingleDownload:
 
     async def _lead(self, model_id: ModelId, progress: Callable[[Progress], None], *, breaks_ties: bool) -> bool:
         """Get the model. Returns False if that was cancelled in favour of another laptop's download."""
-        own, failure, is_done = Transfer(model_id), None, False
+        own = Transfer(model_id)
 
         def note(moment: Progress) -> None:
             own.note(moment)
@@ -104,17 +105,10 @@ class SingleDownload:
             await wait_until(is_behind, POLL_SECONDS)
             scope.cancel()
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(give_way, nursery.cancel_scope)
-            try:
-                await self._get(model_id, note)
-                is_done = True
-            except Exception as error:  # noqa: BLE001 - raised below, where no ExceptionGroup wraps it
-                failure = error
-            nursery.cancel_scope.cancel()
-        if failure:
-            raise failure
-        return is_done
+        async with alongside(give_way):
+            await self._get(model_id, note)
+            return True
+        return False
 
     def _is_stored(self, model_id: ModelId, *, in_part: bool = False) -> bool:
         nodes = self._topology().nodes

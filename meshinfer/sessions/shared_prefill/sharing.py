@@ -20,6 +20,7 @@ import trio
 
 from meshinfer.base.errors import MeshinferError, NoRoom, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.base.nurseries import TaskHost
 from meshinfer.node.instances import Instance
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.shared_prefill import (
@@ -51,7 +52,7 @@ drain and refill.
 _SLOWEST_RESTORE_BYTES_PER_SECOND = 100e6
 
 
-class PrefillSharing:
+class PrefillSharing(TaskHost):
     """Plans shared prefills for this node's requests. `run` hosts its background tasks.
 
     `busy_nodes` returns the nodes that are working on this node's other requests.
@@ -61,11 +62,6 @@ class PrefillSharing:
         self.calls, self._node, self.busy_nodes = calls, calls.this_node, busy_nodes
         self._books: dict[tuple[str, NodeId], HelperBook] = {}
         """The helpers' speeds and back-offs, by model digest and decoder node."""
-        self._nursery: trio.Nursery | None = None
-
-    async def run(self) -> None:
-        async with trio.open_nursery() as self._nursery:
-            await trio.sleep_forever()
 
     def book_of(self, instance: Instance) -> HelperBook:
         return self._books.setdefault(

@@ -108,7 +108,7 @@ def _probed(message: Message, index: int, originals: dict[str, Any]) -> Message:
         for number, call in enumerate(calls):
             word, function = f"probe{index}x{number}x", call.get("function", call)
             originals[word] = function
-            arguments = _json({"probe": word}) if isinstance(function.get("arguments"), str) else {"probe": word}
+            arguments = as_text({"probe": word}) if isinstance(function.get("arguments"), str) else {"probe": word}
             out["tool_calls"].append({**call, "function": {**function, "arguments": arguments}})
     return out
 
@@ -137,15 +137,16 @@ def with_json_arguments(message: Mapping[str, Any]) -> Message:
     out = dict(message)
     if out.get("tool_calls"):
         out["tool_calls"] = [
-            {**call, "function": {**function, "arguments": _json(function.get("arguments", {}))}}
+            {**call, "function": {**function, "arguments": as_text(function.get("arguments", {}))}}
             for call in out["tool_calls"]
             if (function := call["function"])
         ]
     return out
 
 
-def _json(arguments: Any) -> str:
-    return arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False)
+def as_text(value: Any) -> str:
+    """A text as it is, and any other JSON value as JSON."""
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
 def text_of(content: Any) -> str:

@@ -37,7 +37,7 @@ from meshinfer.engine.mlx.distributed.tensor_group import TensorGroup
 from meshinfer.engine.mlx.machine.platform import Platform
 from meshinfer.engine.mlx.machine.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
 from meshinfer.engine.mlx.sampling import sample_tokens
-from meshinfer.engine.repeat import Clock, Times, less_overheads, repeat
+from meshinfer.engine.repeat import Clock, Times, less_overheads, repeat, timed
 from meshinfer.planning.costs.cost import many_rows_seconds
 from meshinfer.system.hardware.cpu import beyond_caches, waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
@@ -277,8 +277,8 @@ class _Probe:
     def _chunk_tokens(self, prefill: Callable[[int], None], allowed_seconds: float) -> int:
         """The longest prefill chunk that can run several times within `allowed_seconds`."""
         tokens = SHORT_CHUNK_TOKENS
-        _timed(partial(prefill, tokens), self._timer)  # warm-up
-        seconds = _timed(partial(prefill, tokens), self._timer)
+        timed(partial(prefill, tokens), self._timer)  # warm-up
+        seconds = timed(partial(prefill, tokens), self._timer)
         # Assume that doubling the chunk doubles its time. This is rough: the time really grows by less, but `_timer`
         # omits the time lost to other programs.
         while tokens < CHUNK_TOKENS and seconds * 3 * LEAST_CHUNK_RUNS <= allowed_seconds:
@@ -356,9 +356,3 @@ class _Probe:
     def _repeat(self, run: Callable[[], object], allowed_seconds: float, least_seconds: float = 0.0) -> Times:
         allowed = max(0.0, allowed_seconds)
         return repeat(run, allowed, now=self._now, timer=self._timer, least_seconds=least_seconds, waited=self._waited)
-
-
-def _timed(run: Callable[[], object], timer: Clock) -> float:
-    before = timer()
-    run()
-    return timer() - before
