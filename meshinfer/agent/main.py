@@ -176,7 +176,7 @@ async def run_agent(
 
 @contextmanager
 def _logging_start_and_end() -> Generator[None]:
-    """Note in the log when and why the agent ran and ended. Its terminal shows that in other ways."""
+    """Log the agent's start, its end and any failure. The terminal gets separate messages."""
     lifetime.info("meshinfer %s starts.", build_version())
     try:
         yield
@@ -309,14 +309,14 @@ async def _start_api(
     announce()
     if not is_loopback(api.host):
         nursery.start_soon(_stay_reachable, agent, api.host, announce, name="API address")
-    # An open node's own programs need no key, but only at a loopback address.
+    # With `api_open`, local programs need no API key, but only if they connect to a loopback address.
     own_url = (settings.api_open and api.local_url) or dialable().url
     note_api(settings.home, own_url, api.local_url)
     return own_url, secured(dialable()) if certificate else "", own_card.card.api_url if settings.api_open else ""
 
 
 async def _stay_reachable(agent: AgentParts, api_host: str, announce: Callable[[], None]) -> None:
-    """Announce the API's address and answer the mesh's name, until this node begins to leave."""
+    """Announce the API's address and answer mDNS queries for the mesh's name, until this node begins to leave."""
     network, registry = agent.network, agent.backend.registry
 
     async def follow_address() -> None:

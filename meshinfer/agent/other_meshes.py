@@ -4,8 +4,8 @@ At the first start in another mesh, the state moves to `other-meshes/ID`, and th
 is restored once ID is found among the current mesh's ids, present or earlier: at start-up, or when a laptop that has
 rejoined with a new code receives the roster. Files and batches store their own mesh id (`jobs.disk`).
 
-Nothing private follows: the own models that this laptop has made become private, and the weights that it has only
-copied for other members are set aside too.
+The new mesh must not see the old mesh's data. So the user-defined models that this laptop created are marked private,
+and the weights that it only copied for other members are set aside too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Builds an agent: creates its parts and connects them. `agent` runs them.
+"""Builds an agent: creates its parts and connects them. `main` runs them.
 
 home and mesh key ─► transport (libp2p) ─► mesh (membership) ─► services (seats, placement, sessions) ─► HTTP API
 """

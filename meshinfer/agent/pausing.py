@@ -51,7 +51,7 @@ REMOVAL_SECONDS = 15.0
 The mesh key is rotated in that time.
 """
 _COPIES_SECONDS = FREE_SECONDS - 15.0
-"""Time limit for handing over the copies of detached requests in a removal. The rest of `FREE_SECONDS` is for deleting."""
+"""Time limit for a removed node to hand over its copies of detached requests. Deleting them gets the other 15 s."""
 LOOK_SECONDS = 1.0
 GOSSIP_SECONDS = 0.5
 """Delay after a resume, so that gossip reaches all nodes. It is twice the time that a card takes to spread."""
@@ -164,7 +164,7 @@ class Pausing:
             now = trio.current_time()
             wall_deadline = now + (self.until - time.time())  # the only deadline that outlasts a restart
             ends = [each for each in (self._deadline, self._removal_deadline, wall_deadline) if each > now]
-            poll = nullcontext() if is_paused else move_on_at_tick(LOOK_SECONDS)  # for a pause that ends by wall time
+            poll = nullcontext() if is_paused else move_on_at_tick(LOOK_SECONDS)  # the wall clock may end the pause
             with poll, trio.move_on_at(min(ends, default=math.inf)):
                 await (watch.changed() if self._node.own_card().main_node_id else self._changes.wait())
 

@@ -125,7 +125,7 @@ class Services(NamedTuple):
         )
 
     def partners(self) -> list[list[NodeId]]:
-        """For each instance working with this node, the nodes that it exchanges frames with, next stage first."""
+        """For each active instance, the nodes with which this node exchanges frames, next stage first."""
         own = self.this_node.node_id
         seated = self.seats.placements_at_work(trio.current_time() - _BETWEEN_STEPS_SECONDS)
         asked = (each.leads for each in self.channels.placements_at_work() if each not in seated)
@@ -135,7 +135,7 @@ class Services(NamedTuple):
         """Whether this node has work that must not slow down: a request, a load, a transfer or a speed probe."""
         process, seats, own = self.this_node.transfer_process, self.seats, self.this_node.own_card()
         transfers = bool(own.transfers or (process and process.is_running))
-        loads = seats.loads_standby or any(each.state == "loading" for each in own.seats)  # also ahead of a move
+        loads = seats.loads_standby or any(each.state == "loading" for each in own.seats)  # includes preloading
         return self.is_working() or transfers or loads or seats.runners.probe_gate.is_measuring
 
     async def leave(self, reason: str, patience: trio.CancelScope | None = None) -> None:
@@ -248,7 +248,7 @@ def _neighbours(own: NodeId, placement: Placement) -> list[NodeId]:
 
 
 def _stalling_nodes(this_node: ThisNode) -> set[NodeId]:
-    """The nodes behind a link that stalls, if they are absent. Such a member is alive just after each reconnection."""
+    """Nodes whose absence is blamed on a stalling link. Live members may count, as each reconnection revives them."""
     warns = this_node.own_card().warning_topic == WarningTopic.STALLED_LINK
     return {each.node_id for each in this_node.mesh.members() if each.stalls or (warns and each.state == "alive")}
 

@@ -53,9 +53,9 @@ RETRY_SECONDS = 5.0
 _QUIET_SECONDS = 2.0
 """How long a model counts as busy after its last step. A running response has no session while its KV cache grows."""
 _CANCEL_SECONDS = 1.0
-"""How long a delete request waits for a copy of spare layers, which stops when it sees the tombstone."""
+"""How long a delete request waits for a running transfer of backup layers to see the tombstone and stop."""
 _RECENT_MS = 24 * 3600 * 1000
-"""How long a deletion stops spare copies. A model that still runs then has survived as layers of a copy that was kept."""
+"""How long a deletion blocks the copying of backup layers. A model that still runs afterwards counts as kept."""
 _ANNOUNCE_SECONDS = 3.0
 _POLL_SECONDS = 0.1
 

@@ -6,8 +6,7 @@
     removed           is deleted, unless a model made by `create` or `cp` needs its weights
     made unusable     is refused if it is Ollama's. Otherwise it still serves: the source may be mid-download.
 
-The node that holds such a model polls its source, and checks it for each request. Other origins request that check from
-it.
+The node that holds a followed model polls its source. Each request also triggers a check there, from any origin.
 """
 
 from __future__ import annotations
