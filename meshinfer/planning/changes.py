@@ -1,4 +1,4 @@
-"""Changes to a mesh that a plan can assume: a cable, more memory, closed programs, or a further laptop. Pure.
+"""What-if changes to a mesh, for previews: a cable, more memory, closed programs, or an additional laptop. Pure.
 
 Each change rewrites the topology, and the planner runs as usual. `spec` is the change as `--assume` takes it, and `text`
 completes "With …".
@@ -24,7 +24,7 @@ from meshinfer.topology.link import Link
 CABLE_LATENCY_SECONDS, CABLE_BYTES_PER_SECOND = 2.5e-4, 117e6
 """Gigabit Ethernet with USB adapters: half of a typical ping, and TCP's payload rate."""
 MOST_WIRED = 32
-"""Up to this many nodes, a cable gives every pair a link. In a larger mesh, it changes only the measured links."""
+"""Up to this many nodes, an assumed cable links every pair. In a larger mesh, it changes only the measured links."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Cable:
 
 
 def _wired(link: Link) -> Link:
-    """The link over a cable. Its software overhead stays, and so does a link that is about that fast already."""
+    """Return `link` at Gigabit Ethernet's speed, with the same software overhead. A link that fast is unchanged."""
     is_wide = link.bandwidth_bytes_per_second > CABLE_BYTES_PER_SECOND * 0.8
     if is_wide and link.latency_seconds < 2 * CABLE_LATENCY_SECONDS and not link.loss:
         return link
@@ -69,7 +69,7 @@ def _wired(link: Link) -> Link:
 
 @dataclass(frozen=True, slots=True)
 class MoreMemory:
-    """A node offers more memory in its main pool."""
+    """Assumes that a node offers more memory in its main pool."""
 
     node_id: NodeId
     more_bytes: int
@@ -103,7 +103,7 @@ def _offering(node: NodeCard, usable_bytes: int) -> NodeCard:
 
 @dataclass(frozen=True, slots=True)
 class ClosedPrograms:
-    """No other program uses the processors of some nodes."""
+    """Assumes that no other program uses the processors of some nodes."""
 
     node_ids: tuple[NodeId, ...]
     spec: str
@@ -122,7 +122,7 @@ class ClosedPrograms:
 
 @dataclass(frozen=True, slots=True)
 class FurtherLaptop:
-    """A laptop that returns or is bought. Where it has no `links`, it gets the mesh's median link."""
+    """Assumes one more laptop, returning or new. Pairs that `links` does not cover get the mesh's median link."""
 
     card: NodeCard
     links: tuple[Link, ...]
@@ -131,14 +131,14 @@ class FurtherLaptop:
 
     @classmethod
     def returning(cls, card: NodeCard, links: Sequence[Link]) -> FurtherLaptop:
-        """A laptop that is away or paused, as it was last seen. Its last probes were lost because it left."""
+        """An absent or paused laptop, as last seen. Its packet loss is reset, because leaving caused that loss."""
         card = replace(card.emptied, seats=(), placements=(), blocked=(), leaving=False, draining=False, paused=False)
         sound = tuple(replace(each, loss=0.0) for each in links if each.speed)
         return cls(card, sound, f"laptop={card.name}", f"{card.name} back")
 
     @classmethod
     def bought(cls, topology: Topology, model: ModelCard, usable_bytes: int = 0) -> FurtherLaptop:
-        """An idle copy of the fastest laptop that can run the model. It offers `usable_bytes`, by default as much."""
+        """An idle copy of the fastest laptop that can run the model. Nonzero `usable_bytes` overrides its memory."""
 
         def rank(node: NodeCard) -> tuple[bool, float, int]:
             speeds = (*node.speeds, *(speed for device in node.devices for speed in device.speeds))

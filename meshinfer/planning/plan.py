@@ -127,7 +127,7 @@ class Refusal:
     remedy: Annotated[str, sized(0, 1024)] = ""
     """The sentences of `explanation` that say what to do. Set together with `summary`."""
     fits_from_disk: bool = False
-    """Whether the model could be placed with experts on the disk, if need be after installing llama.cpp."""
+    """Whether the model could be placed with experts on the disk, after installing llama.cpp if necessary."""
     missing_extra: Annotated[str, sized(0, 64)] = ""
     """The extra that a node lacks for this candidate, such as `llama`. Empty if there is none."""
 
@@ -284,7 +284,7 @@ class Preview:
     disk_failovers: tuple[Failover, ...] = ()
     """The chosen plan's predicted failovers after which experts would have to be read from disk."""
     query: PlanQuery | None = field(default=None, compare=False, repr=False)
-    """What the planner was asked, with the memory of replaced and evicted models free. Set in previews for users."""
+    """The planner's input, in which replaced and evicted models' memory counts as free. Set in previews for users."""
 
 
 def memory_to_json(memory: tuple[SeatMemory, ...]) -> list[dict[str, Any]]:

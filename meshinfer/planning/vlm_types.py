@@ -19,13 +19,13 @@ _GENERAL_TYPES = frozenset({
     "phi4mm", "plamo2vl", "qwen3_5_moe_text", "qwen3_5_text", "qwen3_omni_moe", "raon1_mini", "ricursive",
     "sensenova_loop", "step3p7", "unlimited_svg", "xing4_0", "youtu_vl", "z1t", "zaya1_vl",
 })  # fmt: skip
-"""Each is the name of a package in `mlx_vlm.models`."""
+"""The *general* types, which run without an adapter. Each is the name of a package in `mlx_vlm.models`."""
 
 _OWN_ATTENTION_TYPES = frozenset({
     "ernie5_5_moe", "hy_v4", "inkling", "longcat_flash_sparse", "minimax_m3", "mistral5", "mistral_large3",
     "mistral_large4", "omoikane", "raon1_mini", "xing4_0", "youtu_vl", "z1t", "zaya1_vl",
 })  # fmt: skip
-"""The general types that may hold a score for each head and pair of tokens: in an indexer, a bias or unfused attention."""
+"""The `_GENERAL_TYPES` that may hold a full attention score matrix: in an indexer, a bias or unfused attention."""
 
 REFUSED_TYPES = {
     "mllama": "attends to later tokens in mlx-vlm if a prompt has no image",
@@ -45,7 +45,7 @@ _OTHER_NAMES = {
     "nemotronh_nano_omni_reasoning_v3": "nemotron_h_nano_omni", "phi4-siglip": "phi4_siglip",
     "unlimited-ocr": "unlimited_ocr",
 }  # fmt: skip
-"""Model types that mlx-vlm maps to one of these packages."""
+"""Maps alternative `model_type` names to their packages in `mlx_vlm.models`."""
 
 
 def vlm_package(model_type: str) -> str:
@@ -54,7 +54,7 @@ def vlm_package(model_type: str) -> str:
 
 
 def has_plain_attention(model_type: str) -> bool:
-    """Whether this is a general type whose attention is MLX's fused operation alone."""
+    """Whether mlx-vlm runs this type without an adapter, and uses only MLX's fused attention for it."""
     return vlm_package(model_type) in _GENERAL_TYPES - _OWN_ATTENTION_TYPES
 
 

@@ -100,7 +100,7 @@ class Constraints:
     changes it to `now` once smaller KV pools, evictions and an 8-bit KV cache have failed.
     """
     max_concurrency: Annotated[int, between(0, 4096)] = 0
-    """The number to which the slots may grow with demand. 0 if nobody has chosen it."""
+    """The number to which the slots may grow with demand. 0 if unset."""
 
     def slot_limit(self, concurrency: int) -> int:
         """The `max_concurrency` of a placement with this many slots."""

@@ -30,7 +30,7 @@ _LEAST_SLOT_TOKENS = 128
 
 def with_all_slots(placement: Placement) -> Placement:
     """An equivalent placement whose `concurrency` includes the extra slots, for the memory model."""
-    if placement.extra_slots:  # they take the memory of the rollback states
+    if placement.extra_slots:  # extra slots take over the memory of the speculative rollback states
         placement = replace(placement, rollback_states=False)
     return replace(placement, concurrency=placement.slots, context_tokens=placement.slot_tokens, extra_slots=0)
 
@@ -67,7 +67,7 @@ def without_extra_slots(
 def best_extra_slots(
     card: ModelCard, placement: Placement, topology: Topology, sessions: int, session_tokens: int, chunk_tokens: int
 ) -> int:
-    """The extra slots for a running instance at which `sessions` run or wait. Never fewer than it has.
+    """How many extra slots an instance should have for `sessions` running or waiting. Never fewer than it has.
 
     Args:
         card: the instance's model.
@@ -78,7 +78,7 @@ def best_extra_slots(
         chunk_tokens: the default size of a prefill chunk.
     """
     nodes = [topology.by_id[node_id] for node_id in placement.node_ids]
-    # A runner that has been in one MLX distributed group would have to load again for a new epoch.
+    # Adding slots starts a new epoch, for which a runner in an MLX distributed group would have to reload its layers.
     if placement.channel != DIRECT:
         return placement.extra_slots
     most = min(placement.max_concurrency, placement.pool_tokens // max(_LEAST_SLOT_TOKENS, session_tokens))

@@ -239,7 +239,7 @@ def spares_slow_node(resort: Preview, usual: Preview) -> bool:
 
 
 def _most_slots(query: PlanQuery, slots: range) -> int:
-    """The largest number of expert slots that fits into all nodes together.
+    """The largest number of expert slots per layer with which the model fits into the nodes' combined memory.
 
     With fewer slots, a search would leave some nodes' memory unused.
     """

@@ -322,7 +322,7 @@ class LlamaNeeds:
         return self._kv[end] - self._kv[start] + self._states[end] - self._states[start]
 
     def _rollback_bytes(self, start: int, end: int, placeholder_state_bytes: int) -> int:
-        """Bytes of the states for draft tokens, one layer's copy in the compute buffer, and KV cells for padding."""
+        """Bytes to roll back draft tokens: saved states, one layer's copy in the compute buffer, and KV padding."""
         states = [self._states[at + 1] - self._states[at] for at in range(start, end)]
         each_token = sum(states) + max(states, default=0) + (self._slots + 1) * placeholder_state_bytes
         cells = (self._kv[end] - self._kv[start]) * CACHE_BLOCK_TOKENS // self._pool_tokens

@@ -1,7 +1,7 @@
 """What a placement has given up for lack of memory (`fallbacks`), and in which order it takes that back. Pure.
 
 A placement is *reduced* if it has less than its `Placement.wanted`. A restoration must raise its `Merits` and lower none,
-except that experts in memory and the KV cache's bits outrank the rest. So no series of restorations is a circle.
+except that experts in memory and the KV cache's bits outrank the rest. So restorations can never form a cycle.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from meshinfer.topology.placement import Placement
 _IN_USE_SECONDS_PER_TOKEN, _LONGEST_IN_USE_SECONDS = 0.25, 3600.0
 """A conversation counts as in use for ten minutes at 2,400 tokens, and for an hour from 14,400.
 
-Raising these keeps 8 bits for longer. Lowering them makes a coding agent prefill its context again after a break.
+Raising these keeps a KV cache in 8 bits for longer. Lowering them makes a coding agent prefill again after a break.
 """
 _BITS = dict(zip(get_args(KvFormat), (32, 16, 8), strict=True))
 
 
 class Merits(NamedTuple):
-    """How much of each wanted thing a placement has. More than is wanted does not count."""
+    """A placement's score in each respect that a fallback can reduce, capped at what its load asked for."""
 
     experts: bool
     kv_cache: int
@@ -46,7 +46,7 @@ class Merits(NamedTuple):
 
     @property
     def major(self) -> tuple[bool, int]:
-        """The merits that a `fallbacks.LastResort` gives up."""
+        """The two scores that outrank the others: experts in memory, and the KV cache's bits."""
         return self.experts, self.kv_cache
 
     def has_all_of(self, other: Merits) -> bool:
@@ -75,15 +75,15 @@ def reductions(placement: Placement) -> dict[str, str]:
 
 
 def in_use_seconds(tokens: int) -> float:
-    """For how long after its last token a conversation is expected to go on. A longer one has more to lose."""
+    """How long a conversation counts as in use after its last token. A longer one costs more to prefill again."""
     return min(tokens * _IN_USE_SECONDS_PER_TOKEN, _LONGEST_IN_USE_SECONDS)
 
 
 def fuller_variants(running: Placement, limit: int, *, is_in_use: bool) -> Iterator[Placement]:
-    """Yield `running` with other formats, sizes and draft models that may restore something, the fullest first.
+    """Yield `running` with KV formats, pool sizes and draft models that may undo a reduction, least reduced first.
 
     Their seats are those of `running`, and may not fit. `limit` is the model's context limit. A conversation that
-    `is_in_use` keeps its format and its pool. Otherwise a grown pool gives way, since it grows again on demand.
+    `is_in_use` keeps its format and its pool. Otherwise a grown pool may shrink, since it grows again on demand.
     """
     wanted, old = running.asked, Merits.of(running)
     least_tokens = running.pool_tokens if is_in_use else min(running.pool_tokens, wanted.context_tokens)

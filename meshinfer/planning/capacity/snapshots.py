@@ -7,7 +7,7 @@ The searches leave room for `USUAL_SNAPSHOTS`, unless the model then does not fi
 Every placement, whether planned, user-supplied, repaired or resized, then gets as many snapshots as fit into its nodes'
 spare memory. So snapshots never make a placement impossible.
 
-If more than those fit, llama.cpp's GPUs also get states for a rollback (`Placement.rollback_tokens`), from spare memory.
+If more than `USUAL_SNAPSHOTS` fit, spare GPU memory also holds llama.cpp's states for `Placement.rollback_tokens`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def with_snapshots(
 def _with_rollback_states(
     card: ModelCard, plain: Placement, nodes: Mapping[NodeId, NodeCard], prefill_chunk_tokens: int
 ) -> Placement:
-    """Add the states for a rollback, if they take at most half of each pool's spare memory."""
+    """Reserve recurrent states for rolling back draft tokens, if they take at most half of each pool's free memory."""
     wanted = replace(plain, rollback_states=True)
     on_gpus = any(seat.offload.uses_only_gpus(seat.layers) for seat in plain.seats)
     if not (on_gpus and wanted.rollback_tokens and card.model_type in ROLLING_BACK):

@@ -74,7 +74,7 @@ def prompt_padding(card: ModelCard, placement: Placement, cost: ChunkCost) -> in
     """Return `StepsInFlight.prompt_padding`: the number of padding tokens that take as long as a separate prefill step."""
     if placement.engines == (LLAMA_ENGINE,):  # llama.cpp computes no padding
         return PREFILL_CHUNK_TOKENS
-    if card.extra:  # the caches of mlx-vlm's models give snapshots only of a batch with one row
+    if card.extra:  # never batch prompts: mlx-vlm's caches can snapshot only a single-row batch
         return None
     if card.state_bytes(0, card.layer_count) and card.model_type not in _SKIP_PADDING:
         return 0

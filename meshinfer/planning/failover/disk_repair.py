@@ -135,7 +135,7 @@ class DiskRepair:
         return seconds > LONGEST_RECOMPUTE_SECONDS
 
     def _fastest(self, tokens: int, only_on: NodeId | None = None) -> tuple[list[Seat], DiskOutcome]:
-        """The best seats, and their plan with a pool that just holds the conversation."""
+        """The seats of the fastest disk repair, and its plan with the smallest KV pool that holds `tokens`."""
         if why := self.obstacle:
             return [], DiskOutcome(why_not=why, reason="unsupported")
         best: tuple[list[Seat], Plan] | None = None

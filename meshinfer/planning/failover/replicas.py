@@ -111,7 +111,7 @@ def _runs_from_disk(
 def _copies(node: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard]) -> bool:
     """Whether the node should store the seat's layers for a repair from its disk."""
     if any(part.is_share for each in live for part in each.parts if part.digest == card.digest):
-        return False  # a user who spreads a model wants no node to store all of it
+        return False  # a user who pulled the model with `--spread` wants no node to store all of it
     gaps = missing_ranges(stored_layers(node, card), seat.start, seat.end)
     missing = [layer for start, end in gaps for layer in card.layers[start:end]]
     if not missing and not any(_is_origin(each, placement) for each in live):

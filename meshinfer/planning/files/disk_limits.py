@@ -72,7 +72,7 @@ def _missing_bytes(node: NodeCard, card: ModelCard, seat: Seat) -> int:
 
 
 def _taken(node: NodeCard, card: ModelCard, like: Seat) -> Iterator[tuple[int, int]]:
-    """The layer ranges that the node runs or fetches. They take disk space before its card lists them."""
+    """The layer ranges that the node runs or fetches. Their files take disk space before its card lists them."""
     working = {report.placement_id for report in node.seats if report.state not in {"leased", "failed"}}
     for placement in node.placements:
         if placement.model_digest == card.digest and placement.placement_id in working:

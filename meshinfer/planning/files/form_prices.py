@@ -1,7 +1,7 @@
 """Prices one way to run a form of a model: the predicted time of a coding agent's turn. Pure.
 
 The planner places the model as a load would, with all its fallbacks. That takes up to half a second, so `least_seconds` first
-gives a bound that needs no search.
+gives a lower bound that needs no search.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ class Candidate:
 
     @cached_property
     def room(self) -> int:
-        """How many of the context lengths in `_ROOMS` fit."""
+        """A score for context headroom: how many of the context lengths in `_ROOMS` fit into memory."""
         return self._room_on(self._nodes)
 
     @cached_property

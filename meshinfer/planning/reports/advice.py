@@ -1,7 +1,7 @@
-"""Finds the changes to a mesh that would make a model faster, or make it fit, and words their effect. Pure.
+"""Finds the changes to a mesh that would make a model faster, or make it fit, and describes their effect. Pure.
 
-A search here takes only the planner's best plan, without the rules that keep a cut or leave room for a context. So its
-results are candidates: the caller confirms one with a whole preview, and reports that preview's figures.
+These searches use only the planner's best plan, and ignore the previous split and context headroom (`settling`). So the
+results are candidates: the caller confirms each with a full preview, and reports that preview's figures.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from meshinfer.topology.card import NodeCard
 
 Changes = tuple[Change, ...]
 OFFERABLE_SHARE = 0.8
-"""The most of its memory that a laptop is advised to offer. The system needs the rest, and few laptops take more RAM."""
+"""Largest share of its RAM that a laptop is advised to offer. The OS needs the rest, and RAM is rarely upgradable."""
 MOST_TRIED = 5
-"""How many laptops are tried with more memory, and how many absent ones. Each costs a search."""
+"""Maximum number of laptops to try with more memory, and of absent laptops to try adding. Each costs a search."""
 NEAR_BEST = 1.05
-"""The advised memory is the least with which a request takes at most this multiple of its time with all memory."""
+"""Advise the smallest memory increase whose request time is within this factor of that with the largest increase."""
 
 
 def to_speed_up(
@@ -33,7 +33,7 @@ def to_speed_up(
 ) -> Iterator[tuple[float, Changes]]:
     """Yield the changes that promise a clearly faster plan than `now`, with their gains, the largest first.
 
-    `queries` are what a load asks for, in its order: the first that fits counts.
+    `queries` are the variants that a load tries, in order. The first that fits is used.
     """
     topology = queries[0].topology
 
@@ -51,7 +51,7 @@ def to_speed_up(
     if quiet and (used := [each for each in busy if each in quiet.placement.node_ids]):
         closing = max(1.0, gain(now, quiet))
         found.append((closing, ClosedPrograms.on(topology, used)))
-    # A new laptop is assumed idle. Nobody should buy one for what closing programs gains.
+    # A new laptop is assumed idle, so advise buying one only if it clearly beats closing other programs.
     bought = FurtherLaptop.bought(topology, queries[0].card)
     if is_clear((buying := gain_with(bought)) / closing):
         found.append((buying, bought))
@@ -76,7 +76,7 @@ def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop]) -> Iterator[Changes]
     yield from ((each,) for each in away[:MOST_TRIED] if _best(query, (each,)))
 
     def spread(order: Sequence[NodeCard], size: int) -> Changes:
-        """Fill each laptop before the next, so that few people must close programs."""
+        """Spread `size` more bytes over `order`, filling each laptop first, so that few users must close programs."""
         if not (order and size > 0):
             return ()
         more_bytes = min(size, _reach(query, order[0]))
@@ -87,7 +87,7 @@ def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop]) -> Iterator[Changes]
             return 0
         return sizes[bisect_left(sizes[:-1], True, key=lambda size: bool(_best(query, changes(size))))]
 
-    # Layers are whole, so the amount depends on the laptop that gets it.
+    # Layers cannot be divided, so the extra memory needed depends on which laptop offers it. Try each one first.
     most_bytes, best = sum(_reach(query, each) for each in nodes), ()
     for first in nodes:
         order = [first, *(each for each in nodes if each is not first)]
@@ -139,7 +139,7 @@ def _with_reach(query: PlanQuery) -> list[NodeCard]:
 
 
 def gain(now: Plan, then: Plan) -> float:
-    """How many times as fast `then` is. Times are per token, because a small KV pool shortens the typical request."""
+    """The speedup of `then` over `now`, per token, because a small KV pool shortens the typical request."""
 
     def seconds(plan: Plan) -> float:
         assert plan.prediction is not None

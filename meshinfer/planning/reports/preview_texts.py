@@ -199,7 +199,7 @@ def illegal_degrees(card: ModelCard, degrees: Sequence[int]) -> str:
 
 
 def for_context(workload: Workload) -> str:
-    """The clause that goes with every need of memory, because the KV cache is a part of it."""
+    """The clause that states the context size beside a memory figure, since that figure includes the KV cache."""
     several = f"{workload.concurrency} contexts" if workload.concurrency > 1 else "a context"
     return f"for {several} of {workload.context_tokens:,} tokens"
 

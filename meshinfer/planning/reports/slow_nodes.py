@@ -109,7 +109,7 @@ _STILL_USEFUL = "It still takes requests and stores files."
 
 def _why_unused(topology: Topology, placement: Placement) -> str:
     if not topology.by_id.keys() >= {*placement.node_ids}:
-        return ""  # the model has lost a node, and its repair may take this one
+        return ""  # give no reason: the placement has lost a node, and its repair may use the unused nodes
     return " in the placement that you chose" if placement.is_fixed else ": the model does not need it"
 
 

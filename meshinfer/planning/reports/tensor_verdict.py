@@ -1,4 +1,4 @@
-"""Says in one sentence whether a model allows tensor parallelism on a mesh, and whether that would pay. Pure."""
+"""Says in one sentence whether a model allows tensor parallelism on a mesh, and whether it is faster. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshinfer.topology.placement import DEFAULT_ENGINE
 
 
 def tensor_verdict(query: PlanQuery, preview: Preview) -> str:
-    """The clause that follows "Tensor parallelism: "."""
+    """Say whether tensor parallelism is used, or why not, as the clause after "Tensor parallelism: "."""
     card, asked = query.card, query.constraints
     if card.embedder or not card.tensor_degrees or DEFAULT_ENGINE not in engines_of(card):
         return "this model does not allow it"

@@ -310,7 +310,7 @@ def predict_placement(
 def _priced_chunk_tokens(
     placement: Placement, topology: Topology, card: ModelCard, workload: Workload, usual_tokens: int
 ) -> int:
-    """The mean size of the chunks of the workload's prompt."""
+    """The mean prefill chunk size that the prediction assumes for the workload's prompt."""
     tokens, prompt_tokens = placement.chunk_tokens or usual_tokens, workload.typical[0]
     if min(placement.chunk_tokens, prompt_tokens) > PREFILL_CHUNK_TOKENS:
         tokens = expected_chunk_tokens(card, placement, topology.nodes, tokens, prompt_tokens)
