@@ -38,7 +38,7 @@ class CacheRules:
     erased_at: Stamp = 0
     """The latest clear of `ALL_MODELS` by release 0.9.0 or earlier, which also deleted the files and batches.
 
-    A laptop that was away may still have copies of those.
+    A laptop that was away may still have copies of those files and batches.
     """
 
     @property

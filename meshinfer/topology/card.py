@@ -38,7 +38,7 @@ Epoch = Annotated[int, between(0, LAST_EPOCH)]
 ShortText = Annotated[str, sized(0, 128)]
 
 SLOWDOWN_STEP = 0.25
-"""The step to which `NodeCard.slowdown` is rounded. Smaller changes pass within a minute, and must not affect plans."""
+"""The step to which `NodeCard.slowdown` is rounded. Smaller changes are short-lived, and must not affect plans."""
 
 SeatState = Literal["leased", "loading", "linking", "ready", "cut", "failed"]
 """
@@ -269,7 +269,7 @@ class RequestSizes:
 
 
 MAX_CLAIMS = 8
-"""The most claims on a card, and the most holders in one claim. With the longest ids, they take 14 KiB."""
+"""Maximum number of `MemoryClaim`s on a card, and of `holders` in each. With the longest ids, they take 14 KiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,7 +304,7 @@ class ModelFault:
 
 
 Pace = Literal["prompt", "stalled", "overloaded"]
-"""How a node keeps up with its own timers (`mesh.standstills`). `stalled`: it has just stood still, or slept."""
+"""Whether a node's timers fire on time (`mesh.standstills`). `stalled`: it was just frozen or suspended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -450,7 +450,7 @@ class NodeCard:
     is_idle: bool = False
     """Whether the node has had no work of its own for a while. A mesh of idle nodes is dormant (`node.dormancy`)."""
     is_dormant: bool = False
-    """Whether the node repeats its card only rarely, and its memory figures may be stale."""
+    """Whether the node gossips its card only rarely, so that its memory figures may be stale."""
     claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()
     memory_ceiling_bytes: Count = 0
     """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
@@ -458,12 +458,12 @@ class NodeCard:
     pace: Pace = "prompt"
 
     def avoids(self, model_digest: str, device_id: str = "") -> bool:
-        """Whether a model must stay off one of llama.cpp's devices or, by default, off MLX's GPU."""
+        """Whether the llama.cpp device `device_id` or, by default, MLX's GPU computes this model wrongly."""
         wanted = model_digest, device_id
         return any((each.model_digest, each.device_id) == wanted for each in self.model_faults)
 
     def avoids_seat(self, model_digest: str, placement: Placement, seat: Seat) -> bool:
-        """Whether a model must stay off a GPU of `seat`. It may be the draft model of `placement`."""
+        """Whether a GPU of `seat` computes a model wrongly. `model_digest` may be that of the draft model."""
         is_llama = placement.engine_of(seat) == LLAMA_ENGINE
         gpus = [each.device_id for each in seat.offload.gpus] if is_llama else [""]
         return any(self.avoids(model_digest, each) for each in gpus)

@@ -13,11 +13,11 @@ detection of a step that hangs; it does not delay the detection of a dead or fro
 GPU_FIRST_USE_SECONDS = 300.0
 """Extra time allowed for loading, and for the first step of each shape, with CUDA or llama.cpp's GPUs.
 
-Such a step may compile many kernels. An RTX 50 even compiles llama.cpp's from PTX, of which a minute is reported for a
+Such a step may compile many kernels. An RTX 50 even compiles llama.cpp's from PTX, reportedly for a minute with a
 small model. Raising it delays the detection of a first step that hangs; a request ends after 600 s without progress.
 """
 _METAL_FIRST_USE_SECONDS = 15.0
-"""The same for MLX on a Mac, which compiles only fused kernels from source, and builds pipelines for the others."""
+"""Extra time for the first step of each shape with MLX on a Mac, which compiles only fused kernels from source."""
 
 
 def step_compile_seconds(node: NodeCard) -> float:

@@ -74,7 +74,7 @@ class Topology:
         return Topology.of((card for card in self.nodes if card.node_id not in nodes), self.links) if nodes else self
 
     def called(self, node: NodeId) -> str:
-        """A node's name, also if it is away."""
+        """A node's display name, even if the node is not in this topology."""
         card = self.by_id.get(node)
         return card.name if card else called(node)
 

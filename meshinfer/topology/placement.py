@@ -119,7 +119,7 @@ The threshold is llama.cpp's `GGML_OP_OFFLOAD_MIN_BATCH`.
 The upload pays off for a prefill chunk, but a decode step would wait for gigabytes to cross PCIe.
 """
 _LATER_FIELDS = ("expert_slots", "expert_cache_bytes")
-"""The fields of `Offload` that ids and JSON omit while they are 0. Saved placements have their id, so it must not change."""
+"""The fields of `Offload` that ids and JSON omit while they are 0. Stored placements' ids must not change."""
 
 
 def _id_content(offload: Offload) -> tuple[object, ...]:
@@ -127,7 +127,7 @@ def _id_content(offload: Offload) -> tuple[object, ...]:
 
 
 _ROLLBACK_TOKENS = 3
-"""Each further token costs another recurrent state for every slot: up to 150 MB."""
+"""Draft tokens that llama.cpp can roll back. Each costs one more recurrent state, of up to 150 MB, per slot."""
 _USUAL_SNAPSHOTS = 3
 """Equals `planning.capacity.snapshots.USUAL_SNAPSHOTS`."""
 NO_OFFLOAD: Final = Offload()
@@ -183,9 +183,9 @@ class Reservation:
     kv_cache: Literal["", KvFormat] = ""
     draft: OptionalModelId = ""
     disk_experts: bool = False
-    """Whether a user has posted a placement with experts on a disk."""
+    """Whether a user supplied a placement with experts on disk, which then does not count as a reduction."""
     has_drafts: bool = field(default=False, compare=False)
-    """Whether the model would have an MTP head or an automatic draft model, given the memory."""
+    """Whether the model would have an MTP head or an automatic draft model if there were enough memory."""
 
     @property
     def pool_tokens(self) -> int:
@@ -292,24 +292,24 @@ class Placement:
     rollback_states: bool = field(default=False, compare=False)
     """Whether the GPUs have spare memory for `rollback_tokens` (`planning.capacity.snapshots`). Not part of the id."""
     wanted: Reservation | None = field(default=None, compare=False)
-    """What the instance's load has asked for. It is set when the placement is leased. Not part of the id."""
+    """The sizes and formats that the load requested, before fallbacks. Set when leasing. Not part of the id."""
 
     @property
     def asked(self) -> Reservation:
-        """`wanted`, or else what the placement has."""
+        """What the load requested (`wanted`) or, if that is unset, the placement's own sizes and formats."""
         has = self.context_tokens, self.concurrency, self.kv_cache, self.draft, self.has_disk_experts
         return self.wanted or Reservation(*has)
 
     @property
     def has_drafts(self) -> bool:
-        """Whether it has a draft model or an MTP head."""
+        """Whether the placement has a draft model or an MTP head."""
         return bool(self.draft or self.mtp or self.auto_draft)
 
     @property
     def rollback_tokens(self) -> int:
         """For how many draft tokens llama.cpp keeps recurrent states, on seats that compute only on GPUs.
 
-        These states give way together with the snapshots beyond the usual ones.
+        When memory is short, these states are dropped together with the snapshots beyond `_USUAL_SNAPSHOTS`.
         """
         return _ROLLBACK_TOKENS if self.rollback_states and self.snapshots > _USUAL_SNAPSHOTS else 0
 
@@ -374,7 +374,7 @@ class Placement:
 
     @cached_property
     def placement_id(self) -> PlacementId:
-        # Saved placements carry their id, so this must not change. That is why defaults are left out.
+        # Stored placements carry their id, so the digest's input must not change. Defaults are therefore left out.
         seats = tuple((s.node_id, s.start, s.end, s.rank, s.ranks) for s in self.seats)
         content = (self.model_id, self.model_digest, self.layer_count, self.strategy, self.channel)
         encoding = () if self.activations == "exact" else (self.activations,)
