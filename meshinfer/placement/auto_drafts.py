@@ -102,7 +102,7 @@ class AutoDrafts:
     ) -> list[Plan]:
         """Add a draft model to each plan where possible. `has_cut` means that the model has been placed before.
 
-        With `may_reload`, a loaded runner may get one too.
+        With `may_reload`, a runner that is already loaded may get a draft model too, although it must then reload.
         """
         if not any(takes_auto_draft(each.placement, topology) for each in plans):
             return list(map(_plain, plans))

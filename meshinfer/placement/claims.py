@@ -107,7 +107,7 @@ class ModelUse:
     """One request's use of its model. `MemoryClaims` changes it."""
 
     work: MemoryClaim
-    """The request's claim, as it would be announced."""
+    """The request's claim on other models' memory, in the form in which a card announces it."""
     is_claiming: bool = False
     waiting_since: float = math.inf
     running_since: float = math.inf
@@ -229,7 +229,7 @@ class MemoryClaims:
         if not (last and wanting and all(each.respects_turns for each in wanting)):
             return 0.0
         rank, turn = min(each.rank for each in wanting), self._turn_seconds(model_id)
-        if rank > max(0, last.urgency):  # a chat keeps its model while its user reads and types
+        if rank > max(0, last.urgency):  # a less urgent request must not evict a chat whose user is typing
             return turn
         return _GAP_TURNS * turn if rank >= last.urgency and self._has_turn(holder_id) else 0.0
 

@@ -65,7 +65,7 @@ class Demand:
         this_node: the agent.
         planner: places and deletes instances.
         own_sessions: the number of sessions that run or wait at a first stage of this node.
-        running_sessions: the number of those that run; by default all.
+        running_sessions: the number of sessions that run, without the queued ones; by default `own_sessions`.
     """
 
     def __init__(

@@ -101,7 +101,7 @@ class PinnedInTheWay(NoRoom):
 async def _fewest(
     fits_without: Callable[[Sequence[Instance]], Awaitable[bool]], in_order: Sequence[Instance]
 ) -> list[Instance] | None:
-    """Pick a minimal set of instances to evict, preferring those at the start of `in_order`. None if all are too few."""
+    """Pick a minimal set of instances to evict, preferring the first of `in_order`. None if even all do not suffice."""
     chosen = list(in_order)
     if not await fits_without(chosen):
         return None
@@ -249,7 +249,7 @@ class Eviction:
         return bool(drafting)
 
     def _has_next_epoch(self, old: Instance) -> bool:
-        """Whether all nodes announce a later epoch than `old`, and so the memory that it has freed."""
+        """Whether all nodes announce a later epoch than `old`, so that their cards also show the freed memory."""
         new = self._this_node.instance(old.instance_id)
         return new is None or (new.epoch > old.epoch and (new.state == "broken" or not new.has_uncommitted_seats))
 

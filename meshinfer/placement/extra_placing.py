@@ -75,7 +75,7 @@ class ExtraPlacing:
         model_id, reached = first.placement.model_id, within_reach(node) - avoid - node.blocked_paths.blocked(now)
         starts = {node_id: each for (model, node_id), each in self._starts.items() if model == model_id}
         loading = {node_id: each for node_id, each in starts.items() if not each.done.is_set() and node_id in reached}
-        for each in loading.values():  # a load that is t seconds overdue is expected to need another t
+        for each in loading.values():  # assume that a load that is t seconds overdue needs t seconds more
             yield each.plan, abs(each.began_at + each.load_seconds - now)
         sites = {each.placement.node_ids for each in node.instances_of(model_id)} | {(each,) for each in loading}
         if len(sites) >= node.settings.instances_per_model or first.placement.stands_in_for:

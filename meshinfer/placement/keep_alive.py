@@ -41,7 +41,7 @@ class KeepAlive:
         self._asked: dict[InstanceId, tuple[float, float]] = {}
         """For each instance, the keep-alive in seconds that a client last requested, and the time of that request."""
         self._asked_at_ms: dict[InstanceId, int] = {}
-        """The same time on the wall clock, which goes on during a sleep."""
+        """When a client last set each instance's keep-alive, on the wall clock, which keeps running in suspend."""
         self._seen_at_ms: dict[InstanceId, int] = {}
         """When this node first saw each instance, on the wall clock."""
         this_node.transport.serve(KEEP_LOADED, self._on_keep_loaded)

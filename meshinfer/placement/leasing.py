@@ -139,9 +139,10 @@ class Leasing:
                 are leased as they are.
             has_cut: whether the model has an earlier layer split, which adding a draft model must not change.
             is_voluntary: whether loading ahead ends when a node of the candidate pauses or leaves.
-            wanted: what a load asks for. By default, what the previous epoch or the candidate has wanted.
+            wanted: the reservation that the user's load requested, recorded so that a reduced placement can regain
+                it. By default, a repair copies it from the previous epoch, and other placements from the candidate.
             is_still_due: asked after loading ahead. If it returns False, the seats that were loaded lapse.
-            yields_to: whether a newer epoch, which a node reports, makes this placing needless.
+            yields_to: tests a newer epoch that another planner has placed. If true, that epoch is returned instead.
 
         Raises:
             NoRoom: there is no candidate, or none could be leased; the message has the reason of the best candidate.
@@ -221,7 +222,7 @@ class Leasing:
     async def _await_rival(self, instance_id: InstanceId, refused: Sequence[Plan], planned_in: Topology) -> None:
         """Wait until the view shows the other instance that has taken the memory of the `refused` plans.
 
-        Its leases are not enough: this planner's own may have made it fail, and its memory is then free in a moment.
+        Seeing its leases is not enough: this planner's leases may have blocked it, and it then releases its own.
         """
         mesh, nodes = self._this_node.mesh, {node for each in refused for node in each.placement.node_ids}
 

@@ -184,7 +184,7 @@ class PlannerService:
                 raise
 
     async def _with_wishes(self, existing: Instance, request: Place) -> Placed:
-        """Return `existing`. If it is reduced, a user's load first replaces what it wants back, in a new epoch."""
+        """Return `existing`. If it is reduced, first record a user's new load as its `wanted`, in a new epoch."""
         old, is_users_load = existing.placement, request.wanted and not request.least_pool_tokens
         if not (is_users_load and existing.state == "ready" and reductions(old) and request.wanted != old.wanted):
             return _placed(existing)
@@ -197,7 +197,7 @@ class PlannerService:
             return await self._leasing.place_best(
                 existing.instance_id, existing.epoch + 1, candidates, is_repair=True, wanted=request.wanted
             )
-        except NoRoom:  # the load is satisfied all the same
+        except NoRoom:  # the existing instance satisfies the load even without the new `wanted`
             return _placed(existing)
 
     async def place_copy(self, source: Instance, plan: Plan) -> Placed:

@@ -87,7 +87,7 @@ class RememberedLoads:
         self._loads = {request.model_id: request for request, _ in stored}
         """The options of each remembered load, the oldest first."""
         self._stamps = {request.model_id: at_ms for request, at_ms in stored}
-        """The stamp of each remembered load, which orders it among the model's records."""
+        """The timestamp of each remembered load, which orders it among the model's `LoadRecords`."""
         self._pinned = this_node.settings.pinned_models
         self._wanted = dict.fromkeys([*self._pinned, *reversed(self._loads)], 0)
         """The models to keep loaded, in order of priority, each with the time since when it is wanted."""
@@ -185,7 +185,7 @@ class RememberedLoads:
             await self._records.note_load(model_id, self._stamps[model_id], options)
 
     def _catch_up(self) -> None:
-        """Apply the loads, unloads and expiries that are later than this node's own."""
+        """Apply other nodes' loads, unloads and expiries that are newer than this node's remembered loads."""
         records, pinned = self._records, self.pinned()
         for model_id in list(self._loads):
             if records.stamp(UNLOAD, model_id) > self._stamps[model_id]:
@@ -203,7 +203,7 @@ class RememberedLoads:
             if has_expired or records.is_after(since_ms, UNLOAD, model_id):
                 del self._wanted[model_id]
             elif model_id in pinned:
-                records.note_use(model_id, since_ms)  # a pin asks for its model at each start
+                records.note_use(model_id, since_ms)  # pinning counts as a request at each agent start
 
     async def _keep_loaded(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         watch = self._this_node.mesh.changes()
@@ -348,7 +348,7 @@ class LoadRecords:
         self._loaded_at_ms: dict[ModelId, int] = {}
         """When each model's load was last remembered on this node, by its own clock."""
         self._stored = {each.identity: each.at_ms for each in registry.records}
-        """The stamps of the records from before this start."""
+        """The timestamps of the records that were stored before this agent started."""
         self._learned_at_ms: dict[tuple[str, str], tuple[int, int]] = {}
         """By kind and model: the record's stamp, and when this node first saw it."""
         self._expired: set[ModelId] = set()

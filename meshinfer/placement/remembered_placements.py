@@ -166,7 +166,7 @@ class ChosenPlacements:
                     nursery.start_soon(self._offer, peer, known)
 
     def _behind(self) -> dict[NodeId, dict[ModelId, ChosenPlacement]]:
-        """Forget disconnected nodes. Returns the nodes that lack a choice, each with those that it has."""
+        """Forget disconnected nodes. Returns each node that lacks a choice, with the choices it has acknowledged."""
         live = self._node.mesh.topology().by_id
         peers = sorted(live.keys() & self._node.transport.peers()) if self.latest else []
         keys = [(each, live[each].incarnation) for each in peers]

@@ -38,7 +38,7 @@ MoveKind = Literal["disk", "chosen", "restore", "speed"]
 LOOK_SECONDS = 2.0
 """Interval for checking what the view does not signal: sessions, an unresponsive node, the end of resuming."""
 CALM_SECONDS = 3600.0
-"""The back-off resets after this long without a displacement or a move for speed."""
+"""The back-off resets after this long in which an instance was not forced to move, reduced, or moved for speed."""
 RETRY_SECONDS = 20.0
 """Interval between attempts to move a model to the same nodes.
 
@@ -51,7 +51,7 @@ MOVE_SECONDS = 10.0
 
 @dataclass(slots=True)
 class MoveBackoff:
-    """An instance's recent moves. Each doubles the wait for the next one, of whichever kind."""
+    """An instance's recent moves. Each move doubles the wait before the next move of any kind."""
 
     count: int = 0
     """How often the instance was recently forced off its preferred placement, reduced, or moved for speed."""
@@ -67,7 +67,7 @@ class MoveBackoff:
     def observe(self, is_away: bool, now: float, *, is_on_disk: bool = False, merits: Merits | None = None) -> None:
         """Record whether the instance is off its preferred placement.
 
-        A switch to disk and a loss of `merits` count even if it was off before.
+        A switch to disk, or a loss of capacity (`merits`), counts as a move even if the instance was already off it.
         """
         if now >= self.at + CALM_SECONDS:
             self.count = 0
@@ -85,7 +85,7 @@ class MoveBackoff:
 
     @property
     def stay_seconds(self) -> float:
-        """How long a node, or its memory, must have been back before the instance takes it."""
+        """How long a returned node, or freed memory, must stay available before the instance moves onto it."""
         return Backoff(STAY_SECONDS).seconds(self.count - 1)
 
     def price_seconds(self, fetch_seconds: float, now: float) -> float:
@@ -143,7 +143,7 @@ class NextMove(NamedTuple):
     at: float
     """When to search for the move, or to decide again. Infinite if only a change of the view can make it due."""
     nodes: frozenset[NodeId] = frozenset()
-    """The nodes that a return may use."""
+    """The nodes that the move may use. Empty for a move for speed, which may use any."""
 
 
 class MoveProposal(NamedTuple):
@@ -154,10 +154,10 @@ class MoveProposal(NamedTuple):
     transfer_seconds: float
     """Time to bring the weights and the running sessions' KV caches to the best candidate."""
     reason: str
-    """A clause for the log."""
+    """Why the instance moves, as a clause for the log."""
     on_start: Callable[[], None] = lambda: None
     is_still_due: Callable[[], bool] = lambda: True
-    """Asked when the new seats have loaded."""
+    """Called when the new seats have loaded. If it returns False, the move is abandoned."""
 
 
 def next_move(instance: Instance, reasons: MoveReasons, view: MoveView, backoff: MoveBackoff, now: float) -> NextMove:
@@ -190,7 +190,7 @@ def blocked_until(instance: Instance, kind: MoveKind, view: MoveView, now: float
 
 
 def steady_at(running: Placement, chosen: Placement, arrived_at: Mapping[NodeId, float], backoff: MoveBackoff) -> float:
-    """When the nodes of `chosen`, which are all live, will have been back long enough for a return."""
+    """When the nodes of `chosen`, which are all live, will have been present long enough to move the model back."""
     since = [arrived_at[each] for each in chosen.node_ids if each not in running.node_ids]
     # After repeated moves, also wait from the time of the last one. Arrival times are not enough, because a node whose
     # runner keeps failing never leaves the mesh.

@@ -59,7 +59,7 @@ from meshinfer.wire.messages import Place, Placed
 from meshinfer.wire.requests import NotReady
 
 _OPEN_SECONDS = 0.3
-"""How long a request for which a pool has just grown may take to open its session. Until then, the pool stays."""
+"""How long a pool that has just grown is protected from shrinking, so that its request can open a session."""
 
 
 class PoolGrowth:
@@ -165,7 +165,7 @@ class PoolGrowth:
                 names = format_list(dict.fromkeys(map(node.called, placement.node_ids)))
                 what = f"{subject} does not fit with the options of its load on {names}"
                 return NoRoom(what, do=f"run `meshinfer unload {model_id}`, or cancel the batch", reason="load_options")
-        return busy  # a laptop that has just returned does not count yet
+        return busy  # the memory of a laptop that has just returned is not usable yet
 
     def briefly_absent(self, model_id: ModelId) -> list[Absence]:
         """Return the recently lost nodes whose memory still counts towards the advertised context length.

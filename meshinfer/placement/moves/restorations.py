@@ -45,11 +45,11 @@ from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place
 
 _SEARCH_SECONDS = 600.0
-"""A search that found nothing is repeated after this time, or when `_facts` change. It takes a dozen plans."""
+"""Interval for repeating a failed search for a larger placement, unless `_facts` change. It costs a dozen plans."""
 _PAUSE_FACTOR = 50
-"""The pause after such a search, as a multiple of its duration. A model may stay reduced while its free memory varies."""
+"""Minimum pause after a failed search, as a multiple of its duration. It bounds CPU use while free memory varies."""
 _MEMORY_STEPS = 64
-"""Free memory counts as changed by each 64th of a doubling, or about 1 %."""
+"""Steps per doubling to which free memory is rounded, so that only a change of about 1 % triggers a new search."""
 
 
 @dataclass(slots=True)
@@ -57,10 +57,10 @@ class _Searches:
     """What earlier searches for one instance have found."""
 
     fruitless: tuple[Hashable, float] = None, -math.inf
-    """The facts and the time of the last search, if it found nothing."""
+    """The inputs (`_facts`) and the time of the last search, if it found no better placement."""
     next_at: float = -math.inf
     found: tuple[object, float] = None, math.inf
-    """The nodes and major merits of the best plan, and since when every search has found them."""
+    """The best plan's nodes and `Merits.major`, and the time since which every search has had that result."""
 
 
 class Restorations:
@@ -78,7 +78,7 @@ class Restorations:
         self._in_use_until[model_id] = max(until, self._in_use_until.get(model_id, until))
 
     def observe(self, instances: Sequence[Instance]) -> None:
-        """Follow the view. A node that takes over a first stage must assume a conversation, if there were requests."""
+        """Track the instances whose first stage is here. A newly acquired one that had requests counts as in use."""
         led = [each for each in instances if each.placement.seats[0].node_id == self._node.node_id]
         for placement in (each.placement for each in led if each.instance_id not in self._led):
             absent = (each.card for each in self._planner.node_waits.absences().absent.values())
@@ -178,7 +178,7 @@ class Restorations:
                 return False
             if is_in_use and (new.engines, new.strategy) != (running.engines, running.strategy):
                 return False
-            if running.is_fixed and nodes < {*running.node_ids}:  # it would return to the chosen nodes
+            if running.is_fixed and nodes < {*running.node_ids}:  # `to_chosen` would undo such a move
                 return False
             if nodes <= {*running.node_ids} or running.pool_tokens < running.asked.context_tokens:
                 return True

@@ -27,7 +27,7 @@ from meshinfer.planning.workload import Workload
 log = logging.getLogger(__name__)
 
 QUEUE_SECONDS = 0.9
-"""How long requests must have waited before slots are added. A shorter queue drains faster than sessions are reopened."""
+"""How long requests must queue before slots are added. A brief queue is not worth reopening all sessions."""
 RETRY_SECONDS = 10.0
 """Pause after an attempt that added no slots, because memory was short or the throughput would not rise."""
 UNUSED_SECONDS = 30.0
@@ -37,7 +37,7 @@ UNUSED_SECONDS = 30.0
 @dataclass(slots=True)
 class _Use:
     needed_at: float
-    """When the instance last had more sessions than its own slots."""
+    """When the instance last had more sessions than slots, not counting its extra slots."""
     queue_since: float = math.inf
     retry_at: float = 0.0
 
@@ -57,7 +57,7 @@ class SlotGrowth:
         placement, use = instance.placement, self._uses.setdefault(instance.instance_id, _Use(now))
         if sessions > placement.concurrency:
             use.needed_at = now
-        # If half of the slots are empty, requests wait for the KV pool, or the model cannot batch.
+        # If half the slots are empty, more do not help: requests wait for the KV pool, or the model cannot batch.
         is_full = 2 * running > placement.slots and not placement.embedder
         has_queue = is_full and placement.slots < min(sessions, placement.max_concurrency)
         use.queue_since = min(use.queue_since, now) if has_queue else math.inf

@@ -67,7 +67,7 @@ class ChosenReturns:
         self._node, self._planner, self.choices = this_node, planner, choices
         self._candidates = NextPlacements(this_node)
         self.backoffs: Mapping[InstanceId, MoveBackoff] = {}
-        """Set by `VoluntaryMoves`."""
+        """Each instance's back-off between moves. `VoluntaryMoves` sets it."""
         self._seen: dict[ModelId, tuple[int, float]] = {}
         """For each model, the latest epoch that differed from the chosen placement, and when it was first seen."""
 
@@ -128,7 +128,7 @@ class ChosenReturns:
         if choice is None or (chosen := choice.placement) is None or not steady.issuperset(chosen.node_ids):
             return None
         if running.stands_in_for and is_as_chosen(running.stands_in_for, choice):
-            return None  # the return from disk leads there
+            return None  # `from_disk` moves the model back to the chosen placement
         request = Place(chosen.model_id, Workload(), Constraints())
         card = await self._planner.card_for(request, replace(instance, placement=chosen))
         tokens = conversation_tokens(running, node.mesh.topology())

@@ -129,12 +129,12 @@ class SlowPlacements:
         self._met: set[NodeId] = set()
 
     def observe(self, instances: Sequence[Instance]) -> None:
-        """Follow the view. Every node does that, because any may be the next planner."""
+        """Track the instances in the view. Every node does so, because any node may become the planner."""
         self._watched = {each.instance_id: self._watch(each) for each in instances}
         self._met.update(self._this_node.mesh.topology().by_id)
 
     def look_soon(self) -> None:
-        """Check the instances at the next tick, because the view has changed. A wake of the mesh is such a change."""
+        """Check the instances at the next tick. Call it when the view changes, as it does when dormancy ends."""
         for watched in self._watched.values():
             watched.look_at = min(watched.look_at, next_tick(LOOK_SECONDS))
 
@@ -171,7 +171,7 @@ class SlowPlacements:
         )
 
     async def proposal(self, instance: Instance, backoff: MoveBackoff) -> MoveProposal | None:
-        """Count the time that the instance's sessions have lost, and return a move once that pays for it."""
+        """Add up the time that sessions lose on this placement, and propose a move once it exceeds the move's cost."""
         if (watched := self._watched.get(instance.instance_id)) is None:
             return None
         now, topology, placement = trio.current_time(), self._this_node.mesh.topology(), instance.placement

@@ -44,9 +44,9 @@ from meshinfer.wire.messages import ChosenPlacement
 log = logging.getLogger(__name__)
 
 _REFRESH_SECONDS = 900.0
-"""How often the retries of a return wake a dormant mesh, whose nodes do not read their GPUs' memory.
+"""Minimum interval at which retries of a move wake a dormant mesh, whose nodes do not read their GPUs' memory.
 
-If every retry did, the mesh would stay awake for as long as the model does not fit.
+If every retry woke the mesh, it would stay awake for as long as the model does not fit.
 """
 
 
@@ -126,7 +126,7 @@ class VoluntaryMoves:
                 self._busy.add(key)
                 tasks.start_soon(self._attempt, instance, move, backoff)
             elif self._node.dormancy.is_dormant and move.kind != "speed" and move.nodes == backoff.tried[0]:
-                # A retry can succeed only with other memory figures, and those change the view.
+                # A retry can succeed only after free memory has changed, which changes the view. So poll rarely.
                 deadline = min(deadline, max(move.at, next_tick(tick_seconds(LOOK_SECONDS))))
             else:
                 deadline = min(deadline, move.at)
@@ -149,7 +149,7 @@ class VoluntaryMoves:
         is_on_disk = placement.stands_in_for is not None
         choice = self._chosen.choices.latest.get(placement.model_id)
         if self._choices.setdefault(key, choice) != choice:
-            # A new choice and its placement arrive in any order. The time between them is no displacement.
+            # A user's choice and its placement arrive in any order. Do not count the brief mismatch as a forced move.
             self._choices[key], self._backoffs[key] = choice, MoveBackoff(is_away=True, is_on_disk=is_on_disk)
         backoff = self._backoffs[key]
         if instance.state == "ready":
@@ -174,7 +174,7 @@ class VoluntaryMoves:
             if move.kind != "speed":  # `to_faster` spaces its own searches
                 dormancy = self._node.dormancy
                 is_stale = dormancy.is_dormant and trio.current_time() >= dormancy.woke_at + _REFRESH_SECONDS
-                if move.kind == "restore":  # it may be tried for days, and a dormant node does read its RAM
+                if move.kind == "restore":  # retried for days, so wake only for GPUs: dormant nodes report RAM
                     is_stale &= any(each.pools or each.has_discrete_gpu for each in self._node.mesh.topology().nodes)
                 if is_stale or move.nodes != backoff.tried[0]:
                     await wake_mesh(self._node)
@@ -183,7 +183,7 @@ class VoluntaryMoves:
             if proposal and self._node.dormancy.is_dormant:  # its memory figures may have been stale
                 await wake_mesh(self._node)
                 proposal = await self._search(instance, move, backoff)
-            # The search may have taken seconds.
+            # Check the guards again, because the search may have taken seconds.
             current, now = self._node.instance(key, instance.epoch), trio.current_time()
             if proposal and current and blocked_until(current, move.kind, self._view(), now) <= now:
                 self._moving[key] = move.kind
@@ -209,7 +209,7 @@ class VoluntaryMoves:
 
     async def _move(self, instance: Instance, move: NextMove, proposal: MoveProposal, backoff: MoveBackoff) -> None:
         proposal.on_start()
-        if move.kind == "speed":  # a return was counted when the instance was displaced
+        if move.kind == "speed":  # other kinds were counted when the instance was forced to move
             backoff.add_move(trio.current_time())
         has_moved = False
         try:
@@ -224,7 +224,7 @@ class VoluntaryMoves:
         finally:
             if has_moved:
                 backoff.clear_attempts()
-            else:  # the wait counts from now, because the load may have taken longer than it
+            else:  # restart the retry delay now, because the failed load may have outlasted it
                 backoff.tried, backoff.failed_loads = (move.nodes, trio.current_time()), backoff.failed_loads + 1
 
 
