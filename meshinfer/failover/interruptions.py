@@ -164,7 +164,7 @@ class Interruptions:
                 delayed_by=f"{latest.card.name} was back briefly" if latest.earlier_gap_seconds and not tokens else "",
             )
         seconds = max(0.0, error.due_at - now) + error.pause_seconds
-        # An automatic repair neither shrinks the KV pool nor evicts. If its turn has passed, only a request does that.
+        # Automatic repairs neither shrink the KV pool nor evict. So an overdue repair needs a request to start it.
         is_tried_unasked = error.next_step == "repair" and bool(self._node.instances_of(model_id))
         start_by = error.due_at + REPAIR_SECONDS * is_tried_unasked + 1
         return replace(report, seconds=seconds, needs_request=now > start_by)

@@ -221,7 +221,7 @@ class HandOvers:
         try:
             await self._planner.give_away(instance, leaving=self._this_node.node_id)
         except MeshinferError as error:  # for example no memory, no model card, or deleted meanwhile
-            # A warning would outlast a pause, and its reason disregards this node. An `Interruption` tells the user.
+            # Do not warn on a paused node: the warning would outlast the pause. An `Interruption` informs the user.
             level = logging.WARNING if self._this_node.is_leaving else logging.INFO
             log.log(level, "could not hand over the layers of %s: %s", instance.placement.model_id, error)
             return False

@@ -59,7 +59,7 @@ class DiskFailovers:
     def __init__(self, this_node: ThisNode, planner: FailoverPlanner) -> None:
         self._node, self._planner = this_node, planner
         self.stay_seconds: Callable[[InstanceId], float] = lambda _: STAY_SECONDS
-        """How long a node must be back before an instance returns to it. `placement.moves` replaces this."""
+        """How long a node must be back before an instance returns to it. `placement.moves` sets this callback."""
         self._longest: dict[ModelId, tuple[object, int]] = {}
         """Caches `longest_tokens` for each model, as a pair of the search's inputs and its result."""
         self.why_not: dict[ModelId, str] = {}

@@ -131,7 +131,7 @@ class Catalogue:
 
     @property
     def has_news(self) -> bool:
-        """Whether a conversation was used since the last comparison."""
+        """Whether a peer has listed new or reused blocks since the last call of `compare`."""
         return bool(self._news)
 
     def add(self, node_id: NodeId, listed: BlockList, now: float) -> None:

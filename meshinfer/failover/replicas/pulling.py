@@ -62,7 +62,7 @@ class BlockPull:
 
     @property
     def tokens(self) -> int:
-        """The length of the latest conversation, unless this node has cleared it."""
+        """The length in tokens of the latest conversation, or 0 if this node has cleared it from its prefix cache."""
         return self.catalogue.tokens if self.catalogue.used_at > self.cleared_at else 0
 
     @property
