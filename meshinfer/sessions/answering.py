@@ -172,7 +172,7 @@ class Answering:
         self._check_gpus(instance)
         self._report_repair(instance)
         outcome = await self._prepare_cache(instance)
-        # Update this only now, because `_prepare_cache` fetches KV blocks from the previous instance.
+        # Record the new instance only after `_prepare_cache`, which fetches KV blocks from the previous one.
         self.attempts.log.instance = instance
         return outcome or await self._stream(instance)
 
@@ -482,7 +482,7 @@ class Answering:
             raise PeerLost(f"a GPU of {node} computes {self.request.model_id} wrongly", do=_ASK_AGAIN)
 
     def _check_sources(self) -> None:
-        """Raise GenerationFailed if a faulty GPU has computed the response so far. A repair would only continue it."""
+        """Raise GenerationFailed if a faulty GPU has computed part of the response, which a failover cannot undo."""
         if node := max(map(self._faulty_node, self.attempts.log.sources), default=""):
             what = f"a GPU of {node} has computed a part of this response wrongly"
             raise GenerationFailed(what, do="discard it, and ask again", reason="faulty_gpu", node=node)

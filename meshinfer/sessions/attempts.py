@@ -226,7 +226,7 @@ class Retries:
             case MemoryInUse():
                 self._unready, self._no_room_since = 0, math.inf
                 return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
-            # The back-off also counts crashes from before this request. One crash alone must not end it.
+            # Wait out the back-off if this request saw only one failed load: earlier crashes also count towards it.
             case NoRoom(reason="load_failed") if self._unready == 1:
                 if now < self._broken[1] + LONGEST_REST_SECONDS + GOSSIP_SECONDS:
                     return Pause("repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)

@@ -118,7 +118,7 @@ class IdlePrefills:
     def paused(self, request: GenerateRequest | None = None) -> Generator[None]:
         """Pause idle prefills while this context is open.
 
-        If `request` continues a conversation, drop that one's prefill.
+        If `request` continues a conversation, drop that conversation's idle prefill.
         """
         self._scope.cancel()
         # Stop counting the prefill's session at once: the request may be routed before the cancelled task runs.

@@ -1,4 +1,4 @@
-"""A user's load of a model. It is a request without a prompt, so it outlasts exactly what a request outlasts."""
+"""A user's load of a model. It runs as a request without a prompt, so it gets the same retries and failover."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Load:
-    """What to load, and how far that is."""
+    """A user's request to load a model, and its progress."""
 
     request: Place
     place: Callable[[Place], Awaitable[Instance]] | None
@@ -68,7 +68,7 @@ class LoadAttempts(Answering):
         return found if found and self.this_node.is_usable(found) and not self.planner.is_deleted(found) else None
 
     async def _with_room(self, instance: Instance, avoid: frozenset[NodeId]) -> Instance:
-        del avoid  # there is no prompt that could need a larger KV cache
+        del avoid  # unused: a load has no prompt, so the KV cache never has to grow here
         return instance
 
     async def _run_on(self, instance: Instance) -> AttemptOutcome:

@@ -221,7 +221,6 @@ class InstanceChannels:
         self._over.cancel()
 
     async def _send(self) -> None:
-        """Send queued records."""
         node = self._first[0]
         try:
             while True:

@@ -88,7 +88,7 @@ class Sessions:
         self._running: dict[SessionId, trio.CancelScope] = {}
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._by_class = Counter[int]()
-        """How many of `_running` generate, by `priority_class`."""
+        """The number of generation requests in flight, by `priority_class`."""
         self._layouts = LayoutCache()
         self._embeddings: EmbedRequests | None = None
         self._embedding = 0
