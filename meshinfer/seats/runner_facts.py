@@ -85,7 +85,7 @@ class SeatUsage:
     """Whether the seat has had a session."""
     speculation: SpeculationReport | None = None
     running_sessions: int = 0
-    """The `sessions` that do not wait."""
+    """The number of sessions that are running rather than queued."""
 
     def counted(self, beat: Heartbeat) -> SeatUsage:
         return SeatUsage(

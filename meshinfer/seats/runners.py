@@ -604,7 +604,7 @@ class SeatRunners:
     def _is_spare_useful(self) -> bool:
         """Whether a load is likely: this agent has just started, or a response runs that a failover might move here.
 
-        After a wake, the spare waits until the first token is out, because its start occupies a core.
+        After dormancy, the spare waits `REFILL_SECONDS`, because starting it would delay the first token.
         """
         node, woke_at = self._this_node, self._this_node.dormancy.woke_at
         if woke_at == -math.inf:

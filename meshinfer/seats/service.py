@@ -90,7 +90,6 @@ class SeatAnnouncements:
         return has_changed or (counters and reports != self._last_reports)
 
     def announced(self, reports: tuple[SeatReport, ...], blocked: tuple[NodeId, ...], now: float) -> None:
-        """Remember what has been announced."""
         self._announced = (tuple(report.substance for report in reports), tuple(map(_without_progress, reports)))
         self._announced_at, self._last_reports, self._blocked = now, reports, blocked
 
@@ -278,7 +277,7 @@ class SeatService:
         )
 
     def running_sessions(self, instance: Instance) -> int:
-        """The number of `sessions` that do not wait."""
+        """The number of running sessions at this node's seats of an instance, without the queued ones."""
         key, seats = (instance.instance_id, instance.epoch), self._ledger.running_seats()
         own = (each for each in seats if (each.key.instance_id, each.key.epoch) == key)
         return max((each.usage.running_sessions for each in own), default=0)

@@ -304,7 +304,7 @@ class Backups:
             on_battery = battery is not None and not battery.plugged_in
             if on_battery != self._this_node.own_card().on_battery:
                 self._this_node.announce(on_battery=on_battery)
-            # This review also covers what expires without a signal: deletions, and the wait for absent nodes.
+            # Request a review anyway, because deletions and waits for absent nodes expire without a signal.
             self._changes.notify()
             await sleep_to_tick(BATTERY_SECONDS)
 
