@@ -81,7 +81,7 @@ class CopyDatabase:
         """The error that forbids writes, if the file has content that this agent could not load."""
         self._rebuilt = directory / "batches.new"
         self._cells: dict[bytes, CellAddress] | None = None
-        """Where the intact parts are, while the file is damaged."""
+        """The location of each intact part in a damaged file, by digest. None unless the file is damaged."""
         self._lock = threading.RLock()
 
     @property

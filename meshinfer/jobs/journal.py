@@ -113,7 +113,7 @@ class Fork(NamedTuple):
     position: int
     """The number of events that all versions share."""
     is_takeover: bool
-    """True: this origin took over, and may lack the old one's last events. False: a lost follower may take over."""
+    """True if a new origin, which may lack events, opened the fork. False if a follower dropped out of sync."""
 
 
 _HEAD = struct.Struct(">BI")
@@ -142,7 +142,7 @@ class Journal:
         self.fork: Fork | None = None
         """The earliest open fork. No client has read this version beyond it."""
         self.fork_closed_at = 0
-        """The byte offset after the last frame that closed a fork."""
+        """The byte offset after the last `close fork` frame. Readers pass a fork only once this offset is committed."""
         self.outcome: RequestOutcome | None = None
         self.abort: MeshinferError | None = None
         self.is_lost = False

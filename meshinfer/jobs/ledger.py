@@ -48,7 +48,7 @@ ARRIVAL_SECONDS = 60.0
 _RETURN_SECONDS = 60.0
 """How long a client that has read another version is told to retry, while an absent laptop may have that version."""
 _WANTED_PARTS = 128
-"""Maximum number of parts that one acknowledgement asks for. They take 2.3 KB of it."""
+"""Maximum number of parts that one acknowledgement asks for. Their digests then take 2.3 KB."""
 _REFUSED, _FULL, _OFF = JournalAck("refused"), JournalAck("full"), JournalAck("off")
 
 
@@ -145,7 +145,7 @@ class CopyLedger:
         return is_open and bool(absent) and view.wall_time < copy.touched_at + _RETURN_SECONDS
 
     def diverge(self, copy: RequestCopy, view: CopyView, *, is_lost: bool = False) -> None:
-        """Abort this version, since a client has read another. Closing its fork would hide further such clients."""
+        """Abort this version: a client has read a divergent one. The fork stays open to detect more such clients."""
         what = "the response was continued on another laptop, which lacked the part already sent"
         copy.journal.drop_unusable()
         copy.journal.fail(Diverged(what, do="send the request again"), is_lost=is_lost)
@@ -234,7 +234,7 @@ class CopyLedger:
         copy.touched_at, copy.heard_at, copy.waiting = view.wall_time - update.age_seconds, view.now, update.waiting
         copy.followers = {node: FollowerState() for node in update.holders if node != view.node_id}
         if copy is not own and self.store.is_overfull and not self.store.admits(update.size_bytes, ""):
-            self._drop_incoming(header.request_id)  # it would displace a running request
+            self._drop_incoming(header.request_id)  # storing this copy would evict a running request
             return _FULL
         self.make_room(view.wall_time)
         if copy.is_dropped:

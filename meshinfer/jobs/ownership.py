@@ -29,11 +29,11 @@ class DataRights(IntEnum):
     PROGRESS = 1
     """See the handle, size and progress of running work, and stop it."""
     BY_ID = 2
-    """Read, use and delete it, given its id."""
+    """Read, use and delete a file, batch or response, given its id."""
     LISTED = 3
-    """Find its id in lists."""
+    """See the id of a file, batch or response in lists."""
     OWN = 4
-    """Delete it along with everything else that the caller has sent."""
+    """Include the data in a bulk deletion of everything that the caller has sent."""
 
 
 def rights_of(header: RequestHeader, client_key_id: str, *, was_sent_here: bool) -> DataRights:

@@ -15,7 +15,7 @@ class CopyPrivacy:
     """False if the cache is off on this node or in the mesh. The node then takes no new copies, and keeps its others."""
     removed_keys: frozenset[str] = frozenset()
     erased_at: int = 0
-    """See `CacheRules.erased_at`."""
+    """The time of the latest `cache clear` by release 0.9.0 or earlier, which also deleted files and batches."""
 
     def forbids(self, header: RequestHeader) -> bool:
         """Whether the request's key was removed, or a `cache clear` of release 0.9.0 or earlier has deleted it."""

@@ -29,7 +29,7 @@ class _Step(msgspec.Struct, array_like=True, omit_defaults=True):
     cached_tokens: int = 0
     finish: FinishReason | None = None
     ran_on: RanOn | None = None
-    """Set when the instance has changed."""
+    """The instance that generated this step. Set only if it differs from the previous step's."""
 
 
 _decoder = msgspec.msgpack.Decoder(_Step)

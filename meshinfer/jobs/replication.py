@@ -241,7 +241,7 @@ class ReplicatedRequests(DetachedRequests):
         self._ledger.end_departure(self._view())
         self._act()
         self._departs_until = trio.current_time() + removal_seconds
-        with suppress(NoRoom):  # the storage tries again
+        with suppress(NoRoom):  # the storage retries the deletion in the background
             await self._storage.save_deletions()
         return count
 
@@ -255,7 +255,7 @@ class ReplicatedRequests(DetachedRequests):
         self._act()
 
     async def _on_copy(self, peer: NodeId, payload: bytes) -> bytes:
-        if self._nursery is None:  # an update may start a worker
+        if self._nursery is None:  # refuse updates, because one may need the nursery to start a worker
             raise PeerLost("this node is starting or exiting")
         request = decode(CopyRequest, payload)
         if request.updates and self._storage.failure:  # the disk may have room again, and a reader may be waiting

@@ -119,7 +119,7 @@ class JournalWriter:
 
     def end(self, outcome: RequestOutcome, event: bytes) -> None:
         if not self.scope.cancel_called:
-            # In a split brain, the readers may be at the other origin. `reconcile` ranks a failure below its version.
+            # Record an unread response as failed: in a split brain, `reconcile` then prefers the other origin's.
             self.journal.end("failed" if self.is_abandoned else outcome, event)
             self._copy.waiting = None
             self._written()

@@ -138,7 +138,7 @@ class DiskCopyStorage(CopyStorage):
             )
 
     async def save(self) -> None:
-        with trio.CancelScope(shield=True):  # what is written must be recorded as written
+        with trio.CancelScope(shield=True):  # a cancellation must not leave a finished write unrecorded
             async with self._saving:
                 try:
                     await self._write_all()
@@ -214,7 +214,7 @@ class DiskCopyStorage(CopyStorage):
                 self._disk.written(changes)
 
     async def _salvage(self) -> None:
-        """Drop the copies whose parts are damaged. The next save rebuilds the file, with the journals from memory."""
+        """Scan a corrupt database file, and drop the copies that lost data. The next save rebuilds the file."""
         intact = (await self._this_node.in_thread(self._database.scan)).part_sizes
         lost = self._disk.saved_digests() - intact.keys()
         self._report_damage([*self.on_loss(lost), *self._discard(lambda copy: not lost.isdisjoint(copy.journal.parts))])
