@@ -109,7 +109,7 @@ class DiscoverySchedule:
 RECHECK_SECONDS = 5.0
 """Interval of the check for changed interfaces. Listing them takes 0.1 ms."""
 _DORMANT_RECHECK_SECONDS = 15.0
-"""The same on a dormant node. Other nodes cannot find it in a new network before the check."""
+"""Replaces `RECHECK_SECONDS` on a dormant node. Peers cannot find the node in a new network before this check."""
 _ASLEEP_POLL_SECONDS = 0.5
 UNHEARD_SECONDS = 10.0
 """Time within which this node must receive its own mDNS announcement, or the user is warned.
@@ -240,12 +240,12 @@ class Discovery:
     wrongly blame a firewall.
     """
     finds_peers: bool = True
-    """If false, the responder runs only while there is an alias, and answers nothing else."""
+    """If false, the mDNS responder runs only to answer the mesh's `.local` name."""
     _alias: Alias | None = None
     _alias_changes: ChangeSignal = field(default_factory=ChangeSignal)
 
     def answer_for(self, alias: Alias | None) -> None:
-        """Answer for `alias` from now on, instead of any earlier one."""
+        """Answer mDNS queries for the mesh's `.local` name `alias`, replacing any earlier name. None stops answering."""
         if alias != self._alias:
             self._alias = alias
             self._alias_changes.notify()
@@ -347,7 +347,7 @@ class Discovery:
 
 
 def _usable(alias: Alias | None) -> Alias | None:
-    """`alias` without the addresses that cannot be used yet, or any more."""
+    """`alias` with only the addresses to which a socket can bind now. None if no usable address remains."""
     if alias is None:
         return None
     hosts, interfaces = (
@@ -358,7 +358,7 @@ def _usable(alias: Alias | None) -> Alias | None:
 
 
 async def _drop_alias(responder: Responder) -> bool:
-    """Withdraw only the alias: a new responder would make peers dial a node that is leaving. False if that fails."""
+    """Stop answering the mesh's name without a restart, which would make peers dial a leaving node. False on error."""
     try:
         await trio.to_thread.run_sync(responder.drop_alias)
     except Exception as error:  # noqa: BLE001 - zeroconf raises many types; a new responder follows

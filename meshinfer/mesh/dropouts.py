@@ -1,6 +1,6 @@
-"""Remembers the losses of neighbours, and finds their causes.
+"""Records each time that a neighbour became unreachable (a *loss*), and finds the cause.
 
-While a neighbour is away, little is known about it. When it is back, it is asked what happened to it (`standstills`).
+The cause is only a guess until the neighbour returns and reports whether it slept or stalled (`standstills`).
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ log = logging.getLogger(__name__)
 
 _KEPT = 100
 _RECENT_SECONDS = 24 * 3600.0
-"""How long a loss is reported after its end. It covers a batch that ran overnight."""
+"""How long a neighbour's outage stays listed after its end. It covers a batch that ran overnight."""
 _ASK_SECONDS, _ASKS = 5.0, 4
-"""The time limit of a question and the number of tries. An overloaded node, or one on a bad link, may miss some."""
+"""Timeout and attempts for asking a neighbour why it was unreachable. An overloaded node may miss some calls."""
 _TOLD_SECONDS = 5.0
-"""A shorter loss is logged only with `--verbose`, as weak Wi-Fi causes many."""
+"""A neighbour's outage shorter than this is logged only with `--verbose`, as weak Wi-Fi causes many."""
 
 
 @dataclass(slots=True)
 class _Loss:
     report: Dropout
-    """Its times are those of `sleepless_time`."""
+    """The outage, with timestamps from `sleepless_time`, the clock that also runs during a suspension."""
 
 
 class Dropouts:
-    """The recent losses of this node's neighbours. Leaving on purpose is no loss."""
+    """The recent outages of this node's neighbours. Announced departures do not count."""
 
     def __init__(self, transport: Transport, standstills: Standstills, call: Call) -> None:
         self._own, self._standstills, self._call = transport.node_id, standstills, call
@@ -71,11 +71,11 @@ class Dropouts:
     def back(self, node: NodeId) -> None:
         if loss := self._open.pop(node, None):
             loss.report = replace(loss.report, back_at=sleepless_time())
-            with suppress(trio.WouldBlock):  # it then keeps its likeliest cause
+            with suppress(trio.WouldBlock):  # if the queue is full, the guessed cause stays
                 self._ended.send_nowait(loss)
 
     def left(self, node: NodeId) -> None:
-        """Take back an open loss: the node's farewell has arrived after its connection was closed."""
+        """Delete the ongoing outage of `node`, whose announcement that it leaves arrived after the disconnection."""
         if (loss := self._open.pop(node, None)) and loss in self._losses:
             self._losses.remove(loss)
 
@@ -94,7 +94,7 @@ class Dropouts:
                 await trio.sleep(_ASK_SECONDS)
                 continue
             own = self._standstills.cause_at(lost_at)
-            # A node's own delays are discounted when it judges others, so the neighbour's cause counts first.
+            # Prefer the neighbour's cause, because the failure detector already discounts this node's own stalls.
             is_own = theirs == "network" and own != "network"
             loss.report = replace(loss.report, cause=own if is_own else theirs, is_own_fault=is_own)
             break

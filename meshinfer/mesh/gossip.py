@@ -303,7 +303,7 @@ class Gossip:
                 self.pull_soon(self._rng.choice(neighbours))
 
     def _is_overdue(self, peer: NodeId, now: float) -> bool:
-        """Whether a neighbour's announcements have stopped. A dormant one should have woken if this node is active."""
+        """Whether a neighbour's announcement is overdue. An active node allows a dormant neighbour no extra time."""
         heard = self._view.get(peer)
         slowdown = heard.slowdown if heard and self._own_card.card.is_idle else 1.0
         return self._view.age_seconds(peer, now) > 3 * PERIOD_SECONDS * rarity(self._view.count) * slowdown

@@ -157,7 +157,7 @@ class MembershipDriver:
             self._wakeup_changed.notify()
 
     def was_declared_dead(self) -> None:
-        """Begin to resume if this node is dormant, because it then misses a stall that falls between two ticks."""
+        """Treat a report of this node's death as a stall if it is dormant, because its rare checks can miss a stall."""
         if self._tick_seconds > TICK_SECONDS:
             self._resuming.stood_still(HELD_DEAD_SECONDS, trio.current_time(), in_company=True)
 

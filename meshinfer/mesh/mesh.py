@@ -307,7 +307,7 @@ class Mesh:
         self._connector.reconsider()
 
     def answer_for(self, alias: Alias | None) -> None:
-        """Answer multicast DNS queries for `alias`, even without discovery. None ends that."""
+        """Answer mDNS queries for the mesh's `.local` name `alias`, even with discovery off. None stops answering."""
         self._discovery.answer_for(alias)
 
     def members(self) -> tuple[MemberReport, ...]:
@@ -317,7 +317,7 @@ class Mesh:
         return member_reports(names, members, self._name_of, self._is_stalling, trio.current_time())
 
     def dropouts(self) -> list[Dropout]:
-        """The recent losses of neighbours, oldest first."""
+        """The recent outages of neighbours, oldest first."""
         return [each for each in self._dropouts.all() if not self.is_removed(each.node_id)]
 
     def note_starved(self) -> None:
@@ -471,7 +471,7 @@ class Mesh:
             self._topology.input_changed()
 
     def _update_pace(self) -> None:
-        """Announce how promptly this node responds, and blame no link for the delays of its ends."""
+        """Publish whether this node is stalled or overloaded, and discard ping losses on links with such a node."""
         self._own_card.update(pace=self._driver.standstills.pace(sleepless_time()))
         for peer in self._transport.peers():
             if self._has_slow_end(peer):
@@ -527,12 +527,12 @@ class Mesh:
 
     def _on_hint(self, hint: Hint) -> None:
         if isinstance(hint, AnotherMesh):
-            # It names other people's laptops, so it is logged apart from what this node shares (`node.logs`).
+            # The message names strangers' laptops, so use a logger whose arguments are redacted (`node.logs`).
             logging.getLogger(Discovery.__module__).warning("%s", hint.message)
         elif hint.node_id == self._own:
             self._key_copies.claimed(hint.addresses, trio.current_time())
         else:
-            if hint.node_id not in known_names():  # anybody can send a hint, so it replaces no name
+            if hint.node_id not in known_names():  # mDNS is unauthenticated, so keep a known name
                 note_name(hint.node_id, hint.name)
             self._unreached.announced(hint.node_id, hint.name, hint.platform, hint.start, trio.current_time())
             self._dial_plan.learn(hint.node_id, hint.addresses, trio.current_time(), fresh=True)
@@ -549,7 +549,7 @@ class Mesh:
                 # Refuted suspicions are harmless, and frequent on bad Wi-Fi.
                 is_minor = old is None or new == "suspect" or (old, new) == ("suspect", "alive")
                 level = logging.DEBUG if is_minor else logging.INFO
-                if self._is_stalling(node):  # the warning says it once, whereas the state changes every few seconds
+                if self._is_stalling(node):  # `StallWatch` warns once; the state flaps every few seconds
                     level = logging.DEBUG
                 log.log(level, "%s %s: %s", called(node), _STATE_TEXTS[new], cause)
                 if new == "dead":

@@ -35,15 +35,15 @@ log = logging.getLogger(__name__)
 RIVALS_SECONDS = 60.0
 """Interval of the query for other hosts with the name. Raising it delays the warning, and its end."""
 JOIN_SECONDS = 10.0
-"""A rival is reported if it is still one after this time. A member that has just started answers before it is known."""
+"""Delay before rechecking an unknown host that answers the mesh's name, and then warning. It may be a new member."""
 _WITHDRAWAL_SECONDS = 1.0
 """How long members may still answer a name that was just removed. Raising it delays the error for a name in use."""
 
 
 async def keep_answering(mesh: Mesh, own_card: OwnCard, api_host: str, name: Callable[[], MeshName | None]) -> None:
-    """Follow the name and this machine's addresses until cancelled. `api_host` is where the API listens.
+    """Answer the mesh's name with this machine's addresses until cancelled. `api_host` is where the API listens.
 
-    A change of the name changes the card's digest of records. So without a name, nothing is polled.
+    Nothing is polled while the mesh has no name: setting a name changes this node's card, which wakes this task.
     """
     watch = own_card.changes.watch()
 
@@ -117,7 +117,7 @@ async def _warn_of_rivals(mesh: Mesh, own_card: OwnCard, host: str) -> NoReturn:
             if (warning := rivals_warning(host, rivals)) and warning != reported:
                 log.warning("%s", warning, extra={"topic": WarningTopic.MESH_NAME})
             reported = warning
-            # A card shows only its newest warning, and the others matter more.
+            # A card shows only its newest warning, so do not replace a more important one on another topic.
             if not warning or own_card.card.warning_topic in {"", WarningTopic.MESH_NAME}:
                 own_card.warn(WarningTopic.MESH_NAME, warning)
             await trio.sleep(RIVALS_SECONDS)

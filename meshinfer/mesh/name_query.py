@@ -1,6 +1,6 @@
 """Asks the local network who answers a `.local` name, with a one-shot query (RFC 6762, 5.1).
 
-A resolver would return the first answer, or merge all. Here each host's reply stays apart.
+The system's resolver would return the first reply or merge all, but finding a name conflict needs each host's reply.
 """
 
 from __future__ import annotations

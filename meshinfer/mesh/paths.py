@@ -124,7 +124,7 @@ class PathFollower:
         if self._search(peer):
             self._searches_until[peer] = trio.current_time() + SEARCH_SECONDS
         elif (own := self._neighbours.get(peer, _Neighbour()).own_host) and has_lost_address(own):
-            # Windows ends the connections of a pulled cable, so the re-dial is the search.
+            # Windows closes a pulled cable's connections, so wait for the re-dial, which tries the other addresses.
             self._searches_until[peer] = trio.current_time() + FOUND_SECONDS
 
     def searching(self) -> set[NodeId]:

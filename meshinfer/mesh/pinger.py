@@ -101,7 +101,7 @@ class PingSchedule:
     has_long_ping: bool = False
     """A ping with `LONG_DEADLINE_SECONDS` is pending."""
     slowdown: float = 1.0
-    """Factor by which a dormant node lengthens its intervals. Pings that follow an unanswered one keep their pace."""
+    """Factor by which a dormant node lengthens its intervals. It does not apply after an unanswered ping."""
 
     def due(self) -> float:
         if self.unanswered:
@@ -245,7 +245,7 @@ class Pinger:
         self._estimates.pop(peer, None)
 
     def forget_losses(self, peer: NodeId) -> None:
-        """Count the recent pings to `peer` as answered, because one end has stood still and the link is not at fault."""
+        """Reset the link's ping loss rate, because a stall of this node or of `peer` caused the losses."""
         if estimate := self._estimates.get(peer):
             estimate.forget_losses()
 

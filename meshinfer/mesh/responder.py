@@ -58,7 +58,7 @@ class Announced:
 
 @dataclass(frozen=True, slots=True)
 class Alias:
-    """A host name that this node shares with others."""
+    """The mesh's `.local` name, which this node and other members each answer with their own addresses."""
 
     name: str
     """Such as `team.local`."""
@@ -144,7 +144,7 @@ class _Family:
 class Responder:
     """Announces this node and finds others by mDNS. Call `open` once, `repeat` as needed, then `close`.
 
-    Without `addresses`, it only answers for `alias`.
+    Without `addresses`, it only answers the mesh's `.local` name (`alias`).
     """
 
     def __init__(
@@ -187,7 +187,7 @@ class Responder:
                 former.cancel()
 
     def drop_alias(self) -> None:
-        """Stop answering for the alias, and send its goodbye."""
+        """Stop answering the mesh's `.local` name, and withdraw its addresses with an mDNS goodbye packet."""
         self.alias = None
         for family in self._families:
             if server := family.name_server:

@@ -195,7 +195,7 @@ class RosterKeeper:
         self.connected(peer)
 
     def _note_protocol(self, peer: NodeId, protocol: int) -> None:
-        """Noise has authenticated `peer`, so only a member itself can cause a report of its version."""
+        """Record `peer`'s protocol version in the roster. The Noise handshake has authenticated the peer."""
         if (roster := self.roster.with_protocol(peer, protocol)) != self.roster:
             self._use(roster)
 

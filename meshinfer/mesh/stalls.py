@@ -1,19 +1,19 @@
 """Finds links that connect and then stall, and switches them to smaller packets if those get through.
 
-A VPN with too large an MTU loses full-size packets silently. Handshakes pass, and the first card blocks the connection.
-So a path is checked when a neighbour connects or falls silent, by echoes on connections of their own:
+A VPN with too large an MTU loses full-size packets silently. Handshakes pass, but the first large message hangs.
+So a path is checked when a neighbour connects or falls silent, by echo requests on separate connections:
 
     full size    a smaller size    full size again    verdict
     passes                                            full size
     stalls       passes            stalls             that smaller size, for all connections and channels
-    stalls       passes            passes             full size: it was a gap
+    stalls       passes            passes             full size: the stall was a brief outage
     stalls       all stall                            the link stalls
 
 An echo counts as stalled only if the peer's agent has just answered on that connection. So a busy, suspended or absent
-peer yields no verdict. A path with a fault is checked again regularly, and gets its full size back.
+peer yields no verdict. A faulty path is rechecked regularly, and returns to full size once that passes.
 
-A link can also stall later than an echo ends. So it counts as stalling too if
-several connections in a row end in silence.
+A link may stall only after more data than an echo carries. So it also counts as stalling if several connections in a
+row stop replying and then close.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from meshinfer.wire.warning_topics import WarningTopic
 log = logging.getLogger(__name__)
 
 _PACKET_BYTES = (1280, 1024, 576)
-"""The smaller sizes to try, from IPv6's minimum to IPv4's. Each further one adds up to 2 s to a check."""
+"""Reduced packet sizes to try, from IPv6's minimum MTU to IPv4's. Each entry adds up to 2 s to a check."""
 _PAUSE_SECONDS = 5.0
-"""The least time between two checks of a link. A healthy one costs 18 KB, and suspicions are frequent on bad Wi-Fi."""
+"""Minimum interval between a link's checks. Each costs 18 KB, and on bad Wi-Fi silent peers trigger them often."""
 _RECHECK_SECONDS = 30.0
 """The interval between checks of a path with a fault. Raising it keeps small packets and warnings for longer."""
 _TRIES = 3
-"""Checks in a row without a verdict, after which a link waits for its next connection or silence."""
+"""After this many inconclusive checks in a row, a link is rechecked only when its peer reconnects or falls silent."""
 _SILENT_ENDS, _SERIES_SECONDS = 3, 45.0
-"""A link stalls if this many connections end in silence, each within this time of the previous one."""
+"""A link counts as stalling if this many connections stop replying and close, each within this time of the last."""
 _MAX_LINKS = 256
 
 _Verdict = int | Literal["stalls"] | None
@@ -159,7 +159,7 @@ class StallWatch(TaskHost):
         return f"the link from {own[:24]} to {other[:24]} at {link.host[:45]}"  # a card's warning has 256 characters
 
     async def _watch(self, peer: NodeId, link: _Link, wake: ChangeSignal) -> None:
-        """Check the link until it is healthy, or yields no verdict."""
+        """Check the link repeatedly, until it is healthy or `_TRIES` checks in a row are inconclusive."""
         tries = 0
         while self._links.get(peer) is link:
             asked = wake.watch()

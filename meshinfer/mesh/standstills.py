@@ -1,4 +1,4 @@
-"""This node's record of the times at which it could not respond, and what they say about it.
+"""Records when this node could not respond, and classifies the cause.
 
 To a neighbour, a laptop that sleeps, one that is overloaded and a link that drops packets all look the same: pings get
 no reply. Only the laptop itself can tell them apart, by whether its own timers were late.
@@ -24,23 +24,23 @@ from meshinfer.wire.dropouts import DropoutCause
 _STALL_SECONDS = 0.5
 """The shortest stall that counts. Shorter ones occur on any busy laptop, and cost no ping."""
 _FROZEN_SECONDS = 1.0
-"""The shortest stall that can explain a loss, which takes 1.5 s of silence. A stall is measured up to 0.25 s short."""
+"""Shortest stall that can get this node declared dead. That takes 1.5 s, but a stall is measured up to 0.25 s short."""
 _ASLEEP_SECONDS = 30.0
 """A longer stall counts as sleep, because the clock of Windows does not reveal a suspend."""
 _OVERLOAD_STALLS, _OVERLOAD_SECONDS = 5, 60.0
 """This many stalls within this time are an overload."""
 _HOLD_SECONDS = 30.0
-"""How long an overload lasts after its last sign. It covers three looks at the processor's load."""
+"""How long an overload lasts after its last sign. It covers three polls of the CPU load."""
 _SETTLE_SECONDS = 8.0
-"""The time for which a stall affects pings afterwards, and by which it can precede a loss. A ping waits up to 6 s."""
+"""How long after a stall's end lost pings and outages are still attributed to it. A ping waits up to 6 s."""
 _KEPT = 1024
 _CAUSES: tuple[DropoutCause, ...] = ("asleep", "overloaded", "frozen")
-"""In order of precedence: an overloaded node also freezes."""
+"""Causes of an outage, in order of precedence: an overloaded node also has stalls that count as "frozen"."""
 
 
 def sleepless_time() -> float:
     """Seconds on a monotonic clock that also runs while the machine is suspended."""
-    return trio.current_time() + round(suspended_seconds(), 1)  # without its jitter, a simulation repeats
+    return trio.current_time() + round(suspended_seconds(), 1)  # rounding keeps simulations deterministic
 
 
 class _Span(NamedTuple):

@@ -45,10 +45,10 @@ async def keep_wifi_awake(
     is_wifi: Callable[[str], object] = wifi_towards,
     port: int = DISCARD_PORT,
 ) -> None:
-    """Send filler for each piece of work, to its first partner that is reached by Wi-Fi, until cancelled.
+    """Send keep-alive datagrams to the first Wi-Fi peer in each list of `partners`, until cancelled.
 
     Args:
-        partners: the work in progress.
+        partners: returns, for each running job, the nodes that it exchanges frames with.
         next_hop: returns the host to which this node sends a partner's frames, or None if there is none.
         is_wifi: returns whether packets to a host leave by Wi-Fi.
         port: the port to which filler goes.

@@ -83,7 +83,7 @@ class ProbeOffers:
         self._transport, self._channels, self._own_card = transport, channels, own_card
         self._budget, self._bursting = budget, bursting
         self._allowances: list[tuple[float, int]] = []
-        """Allowances that can still be used: (expiry, bytes)."""
+        """The (expiry time, bytes) of each unexpired reservation of the probe budget for a peer's bandwidth probe."""
         transport.serve(LINK_PROBE, self._on_probe)
 
     def settle(self, now: float) -> None:

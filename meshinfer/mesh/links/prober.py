@@ -61,7 +61,7 @@ JOBS_AT_ONCE = 4
 _DORMANT_SECONDS = 360.0
 """Replaces `LOOK_SECONDS` on a dormant node, whose probes would otherwise cost more than its pings."""
 _WAKE_SECONDS = 5.0
-"""Overdue probes wait this long after a wake. By then the cards show the request, with which a probe must not compete."""
+"""Delay of overdue probes after dormancy ends. By then the cards show busy runners, which probes must not disturb."""
 CALL_SECONDS = 3.0
 LEAST_BULK_BYTES = 256 * KIB
 """Minimum size of a bandwidth probe, both directions together. Less would be too short even on a slow link."""

@@ -167,7 +167,7 @@ class LinkState:
             self.reported.add_bandwidth(report.bandwidth_bytes_per_second, 0.0, now)
 
     def update_announced(self, now: float, *, has_overloaded_end: bool = False) -> LinkChange:
-        """Update the announced figures from the estimates. An overloaded end slows them down, but degrades no link."""
+        """Update the announced figures from the estimates. An overloaded node never makes a link count as degraded."""
         path, before = self.current, self.announced
         self._health.update(*((0.0, 0.0) if has_overloaded_end else (path.rtt.value, path.bandwidth_out.value)), now)
         self.announced = AnnouncedFigures(

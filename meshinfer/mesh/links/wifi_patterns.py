@@ -48,7 +48,7 @@ class LinkPauses:
 
 
 def doze_seconds(extra_seconds: Sequence[float], dense: Sequence[RoundTrip]) -> float:
-    """The median delay by a dozing receiver, or 0 if it does not doze.
+    """The median delay that the receiver's Wi-Fi power saving (dozing) adds, or 0 if it does not doze.
 
     `extra_seconds` says how much longer than usual each frame took that followed a silence.
     """
@@ -62,7 +62,7 @@ def doze_seconds(extra_seconds: Sequence[float], dense: Sequence[RoundTrip]) -> 
 
 
 def pauses_in(dense: Sequence[RoundTrip]) -> list[RoundTrip]:
-    """The pings that met a pause, each with only its extra delay."""
+    """The pings that a pause of the link delayed, each with only its delay beyond the usual round trip."""
     return _beyond_usual(dense, _PAUSE_SECONDS)
 
 
