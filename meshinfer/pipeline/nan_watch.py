@@ -1,7 +1,7 @@
 """Notices when a seat computes NaN or infinity from finite inputs.
 
-On a GPU that ends the runner before the values reach another stage, so the response continues on another device. On a CPU the
-model is at fault, and only its session fails. The agent learns of both (`seats.device_faults`).
+On a GPU, the runner exits before the values reach another stage, and the response continues on another device. On a
+CPU the model is at fault, so only the session fails. Both cases are reported to the agent (`seats.device_faults`).
 """
 
 from __future__ import annotations

@@ -147,7 +147,7 @@ class PrefillWorker:
         if stage.writer:
             stage.writer.flush(DISK_SECONDS)
         ends = partial(disk.store.ends, disk.kind, stage.disk.layers, names, with_state=stage.needs_snapshots)
-        # Plain blocks give a session its cache hit, but cannot be copied to helpers.
+        # Unencrypted blocks from an earlier release count as a cache hit, but cannot be copied to helpers.
         restorable, on_disk = max(ends(), default=0), max(ends(with_plain=True), default=0)
         stored = max(disk.store.ends(disk.kind, disk.layers, names, with_state=False), default=0)
         prompt.is_looked_up, shared = True, stage.sessions.shared_length(names.tokens, names.salt)

@@ -101,7 +101,7 @@ class PipelineStage(EngineStage):
         """
         tokens = max(self._max_tokens, MAX_BIDIRECTIONAL_TOKENS)
         step = 4 * tokens + sum(4 * math.prod(each.shape(1, tokens)) for each in self.inputs)
-        return max(step, 4 * self._sessions.pool_tokens)  # a recall step contains all token ids of its session
+        return max(step, 4 * self._sessions.pool_tokens)  # a cache lookup carries all token ids, 4 bytes each
 
     def images_of(self, session: int) -> Sequence[PromptImage]:
         """The images in the prompt of a running session."""
@@ -226,7 +226,7 @@ class PipelineStage(EngineStage):
         """Give the step's session its longest cache hit in memory, or an empty KV cache. Report what is on disk.
 
         Args:
-            control: the recall step.
+            control: the cache lookup step.
             tokens: all tokens of the session. The prefix cache is usable up to the first token that differs.
 
         Raises:
@@ -261,7 +261,7 @@ class PipelineStage(EngineStage):
         lookup.is_read = True
         self._set_aside(number, trace)
         trace.tokens += lookup.tokens[:position]
-        self.sessions.evict_to_fit()  # makes room for these tokens
+        self.sessions.evict_to_fit()  # make room for the tokens that are about to be read
         self.release_buffers()
         cache = self.reader.read(lookup, position, goes_on, clock, marks_used=trace.stores_cache) or self.new_cache()
         self._attach(number, trace, cache, min(cache.length, position))
@@ -346,7 +346,7 @@ class PipelineStage(EngineStage):
         trace.lowest = cache.lowest
 
     def _set_aside(self, number: int, trace: Trace) -> None:
-        """Return a recalled session's KV cache to the prefix cache. The session keeps its snapshots."""
+        """Move the KV cache from a session's cache hit back to the prefix cache. The session keeps its snapshots."""
         control = StepControl((CacheOperation("free", trace.batch),), ended=(number,))
         for cache in self.detach(control, self.sessions.positions(), [number] if trace.tokens else []).values():
             self.sessions.keep_one(replace(trace, tokens=list(trace.tokens), snapshots=dict(trace.snapshots)), cache)

@@ -202,7 +202,7 @@ class BlockWriter:
         export = partial(self._export, number, length)
         copied = self._write_full(progress, export, verified, most_blocks)
         if saves_state:
-            # The series is stored and sent to peers, and a session's id would fetch its stored response.
+            # Hash the session id: this label is stored and sent to peers, and the id gives access to the response.
             self._write_end(progress, export, length, "" if is_planned else digest_hex(trace.session_id.encode()))
         return saves_state or copied > 0
 

@@ -54,7 +54,7 @@ class DiskCache:
         return self.store.put(block, cleared_at=cleared_at)
 
     def _encrypt_plain(self, secret: BlockSecret) -> None:
-        """Replace an earlier release's plain copy of a block by an encrypted one, also in other stages' layers."""
+        """Encrypt a block that an earlier release stored unencrypted, including the layers of other stages."""
         if not (entries := self.store.find(self.kind, secret.plain_name)):
             return
         cleared_at = self.store.cleared_at(self.kind.model_id)

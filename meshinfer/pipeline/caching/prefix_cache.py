@@ -179,7 +179,7 @@ class KeptCaches(Generic[_Cache]):
                 self.snapshots.setdefault(position, snapshot)
 
     def copy(self) -> KeptCaches[_Cache]:
-        """A copy that can be changed. Both share the arrays until one of them changes."""
+        """A copy-on-write copy of this entry."""
         log = self.log.copy() if self.log else None
         return KeptCaches(list(self.tokens), self.caches.copy(), log, snapshots=dict(self.snapshots), salt=self.salt)
 

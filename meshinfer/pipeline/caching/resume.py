@@ -236,7 +236,7 @@ class ResumedSession:
 
     @property
     def computes_from(self) -> int | None:
-        """Where the plan's next step begins, if the first stage computes it."""
+        """The token position at which the plan's next step begins, if the first stage computes that step. Else None."""
         return step.start if (step := self.next_step) and step.parts[0] == "compute" else None
 
     def take_step(self, most_tokens: int) -> ResumeStep:

@@ -212,7 +212,7 @@ class SessionAdmission:
         if starved and starved in waiting:
             if self._pool.fits(starved.claim(), self._claims(), held_tokens):
                 return starved
-            # Other sessions must wait until it fits, except interactive ones.
+            # Only interactive sessions (priority < 0) may overtake the starved session while it does not fit.
             waiting.sort(key=lambda one: (one.record.priority >= 0, one is not starved))
         index = self._pool.next_admitted((one.claim() for one in waiting), self._claims(), held_tokens)
         return None if index is None else waiting[index]

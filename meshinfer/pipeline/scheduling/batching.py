@@ -45,9 +45,9 @@ This much padding is cheaper than a separate micro-batch, which must read the we
 as attending to 6,000 tokens in a 135M model, or 30,000 tokens in an 8B model.
 """
 MIXED_ROWS = 4
-"""The most rows of a micro-batch with several priorities. On a CPU, more would slow a chat to a batch's pace."""
+"""Maximum rows of a micro-batch that mixes priorities. On a CPU, more would slow a chat to a batch job's speed."""
 _GROUP_SPREAD_TOKENS = 64
-"""The most by which the cache hits of grouped prompts may differ. Their caches are padded to the longest."""
+"""Maximum difference in cache hit length among prompts that are prefilled together, which are padded to the longest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,7 +270,7 @@ class MicroBatches:
                 if self._rolls_back and each.is_verifying:
                     self._log("trim", each.cache, rows=(each.rows[0].draft_tokens,))
                 kept = [index for index, row in enumerate(each.rows) if row.session not in sessions]
-                # The last rows fill the gaps, so that a stage need not move the others.
+                # Move the last rows into the removed rows' places, so that the stages need not shift all other rows.
                 last = [index for index in kept if index >= len(kept)]
                 self._keep_rows(each, [index if index in kept else last.pop(0) for index in range(len(kept))])
 

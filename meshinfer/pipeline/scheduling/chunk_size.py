@@ -42,9 +42,9 @@ _SHARED_WORK = 4
 _FIT_RATIO = 4
 """Two chunks must differ in size by this factor before their times are used to estimate the fixed cost."""
 _TRIAL_SECONDS = 4 * LONGEST_SECONDS
-"""A mixture of experts tries one chunk of up to this time.
+"""Time limit of the one large trial chunk that measures the prefill speed of a mixture of experts.
 
-Its small chunks are slow per token, so neither their time nor a guess shows how long a large one takes.
+Such a model's small chunks are slow per token, so they do not predict the time of a large chunk.
 """
 
 _FIRST_RANGE_TOKENS = 1024

@@ -36,7 +36,7 @@ class PendingStep:
     follows_chunk: bool = False
     """Whether the step was issued while a prefill chunk was in flight."""
     is_overlooked: bool = False
-    """Whether the first stage encoded an image while this step was in flight, so only its own part can be timed."""
+    """Whether the first stage encoded an image while this step was in flight, so only that stage can be timed."""
     seconds: float = 0.0
     """The step's measured duration, set when its reply arrives.
 

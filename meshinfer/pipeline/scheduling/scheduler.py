@@ -131,7 +131,7 @@ class Scheduler:
             prompts_at_once=PROMPTS_AT_ONCE,
             guesses=speculates,
             rolls_back=not stage.is_truncatable,
-            spare_tokens=lambda: self._admission.spare_tokens(),  # noqa: PLW0108 - it is built from the batches
+            spare_tokens=lambda: self._admission.spare_tokens(),  # noqa: PLW0108 - created later, from `_batches`
         )
         self.drafts = _draft_source(load, stage, self._batches.lookup_budget.times) if speculates else DraftSource()
         if speculates:
@@ -282,8 +282,8 @@ class Scheduler:
         priorities = {number: session.record.priority for number, session in self._running.items()}
         if favoured := self._precedence.favoured(priorities, self._now()):
             favoured |= {number for number, session in self._running.items() if session.safe_until > self._now()}
-            # Other prompts and large micro-batches always wait. Small ones wait only for a prompt, because their steps
-            # are short.
+            # Less urgent prompts and large micro-batches always wait for the urgent sessions. Small micro-batches have
+            # short steps, so they wait only for an urgent prefill.
             prefills = [number for number in prefills if number in favoured]
             most_rows = 0 if prefills or not favoured.isdisjoint(resuming) else MIXED_ROWS
             ready, in_flight, waited = (
@@ -313,7 +313,7 @@ class Scheduler:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _is_shared(self, session: ScheduledSession) -> bool:
-        """Whether a session's chunks must be short. An unhurried one's must too, because a new request waits for them."""
+        """Whether a session needs short chunks: others decode, or it has low priority and must not delay requests."""
         return self._batches.decoding > 0 or session.record.yields or session.record.priority > 0
 
     def _with_short_prompts(self, number: int, positions: range, count: int, free_tokens: int) -> dict[int, int]:
@@ -331,7 +331,7 @@ class Scheduler:
             rows, length = len(counts) + 1, max(longest, len(own))
             tokens = tokens_to_snapshot(self._running[other].snapshots, own.start, len(own))
             padding = rows * max(tokens, *counts.values()) - (rows - 1) * max(counts.values()) - tokens
-            # With equal lengths only, the later steps must be equal too.
+            # If padding is not allowed, the prompts need equal lengths and snapshot offsets, so that all chunks match.
             is_like = len(own) == longest and self._stops(other, own) == self._stops(number, positions)
             held = rows * (max(own.start, *starts) + length) - own.start - sum(starts)
             fits = rows * length <= most and held <= free_tokens

@@ -115,7 +115,7 @@ class StepShapes:
 
 
 def _size_class(count: int) -> int:
-    """Small batches have a kernel for each size. Larger ones are rounded up to a power of two."""
+    """The size for which a GPU kernel is compiled: `count` itself up to 16, otherwise the next power of two."""
     return count if count <= 16 else 1 << (count - 1).bit_length()
 
 

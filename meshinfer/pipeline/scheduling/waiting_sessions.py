@@ -35,7 +35,7 @@ bounds memory (some 40 bytes per token), because an origin retries a refused ses
 _STARVED_SECONDS = 30.0
 """A session is starved once only more urgent ones have run for this long. It then gets the next free slot."""
 _OWED_SECONDS = 5.0
-"""How long the owner's session waits before it preempts a guest's session of equal priority.
+"""How long the laptop owner's session waits before it preempts a guest's (a client key's) of equal priority.
 
 If the guests' sessions have a higher priority, it waits for `_STARVED_SECONDS` instead.
 """
@@ -74,7 +74,7 @@ class ScheduledSession:
     """Until when a more urgent session neither preempts this one nor holds it back, because it was starved."""
 
     owed_since: float = math.inf
-    """Since when this session of the owner has waited while only guests' sessions ran."""
+    """Since when this session of the laptop's owner has waited while only guests (users of client keys) ran."""
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
         """The session's demand on the KV pool, given that its cache holds `held_tokens`."""
@@ -192,9 +192,9 @@ class WaitingSessions:
         return first if first and first.starves_at <= now else None
 
     def promote_owner(self, running: Collection[ScheduledSession], now: float) -> None:
-        """Let one session of the owner preempt a guest's, if guests have held all slots for a while.
+        """Let one session of the laptop's owner preempt a guest's (a client key's), if guests hold all slots for long.
 
-        Responses can last for hours, so a place in the queue is not enough.
+        Moving the session to the front of the queue is not enough, because responses can last for hours.
         """
         own = [each for each in self._queue if not each.record.cache_salt and each.record.priority <= 0]
         is_shut_out = running and all(each.record.cache_salt for each in running)

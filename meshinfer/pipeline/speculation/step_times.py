@@ -23,7 +23,7 @@ Together with the next token that makes 16, which takes a CPU four times as long
 LEAST_GAIN = 1.08
 """Minimum predicted speedup at which speculation starts. The margin allows for noisy estimates."""
 LEAST_MEASURED = 2
-"""Number of plain steps that are measured before a model drafts."""
+"""Number of decode steps without draft tokens that are timed as a baseline before a model starts drafting."""
 _RETURN_STEPS = 2
 """Number of plain decode steps that run slower after a speculative step.
 
