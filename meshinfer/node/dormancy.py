@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 _POLL_SECONDS = 1.0
 _WAKING_POLL_SECONDS = 0.01
 _WAKE_SECONDS = 3.0
-"""Time limit for fresh figures after a wake. It allows for a lost announcement, which is repeated after 2 s."""
+"""Timeout for up-to-date cards after dormancy. It allows for a lost announcement, which is repeated after 2 s."""
 _MOST_NODES = 16
 """A larger mesh stays awake, because every wake costs each node one announcement of every other node."""
 
@@ -93,8 +93,8 @@ async def wake_mesh(this_node: ThisNode) -> None:
 async def wake_for_request(this_node: ThisNode, is_query: bool) -> None:
     """Wake the mesh for an HTTP request, and wait for the figures that the request needs.
 
-    A query reports on all nodes. Other requests do not wait if a model is ready, because reading a GPU's memory would
-    delay its first token. The planner waits if it is asked, and so does the search for an unknown model.
+    A status query (`is_query`) waits for all nodes' cards. Other requests skip the wait if a model is ready, because
+    reading a GPU's memory would delay the first token. Planning and the search for an unknown model wait by themselves.
     """
     if not is_query and any(each.state == "ready" for each in this_node.instances()):
         this_node.dormancy.note_activity()

@@ -168,7 +168,7 @@ class ThisNode:
     has_same_vocabulary: Callable[[ModelId, ModelId], Awaitable[bool]] | None = None
     """Fetches and compares the tokenizers of two models. Raises as `model_path` does."""
     dormancy: Dormancy = field(default_factory=Dormancy)
-    """It slows this node's loops down only if their tasks descend from a call of `base.ticks.begin_ticks` with it."""
+    """This node's dormancy state. It slows only the polls of tasks started under `base.ticks.begin_ticks(dormancy)`."""
 
     async def seat_path(
         self,
@@ -293,7 +293,7 @@ class ThisNode:
         return self.unseen_nodes.instances_in(self.mesh.topology(), trio.current_time())
 
     async def until_placed(self) -> None:
-        """Wait until the view has an instance. Loops that poll instances call this, so that they rest without one."""
+        """Wait until the view has an instance. Polling loops call this to sleep while no model is placed."""
         watch = self.mesh.changes()
         while not any(card.seats for card in self.mesh.topology().nodes):
             await watch.changed()

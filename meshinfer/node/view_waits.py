@@ -15,7 +15,7 @@ async def wait_for_view(
 ) -> None:
     """Return once `is_so()`, or after `seconds`. It is checked at once, and after each change of the view.
 
-    The view signals neither counters, nor silence, nor time. A condition on these needs `recheck_seconds`.
+    Set `recheck_seconds` if `is_so` depends on counters, unresponsive nodes or time, which trigger no view change.
     """
     watch = mesh.changes()
     with trio.move_on_after(seconds):

@@ -1,6 +1,6 @@
 """Writes and reads `log.jsonl` in the home: one line for each message, however the agent was started.
 
-A line has the text that may be shared. It also has the whole text, for this laptop's owner.
+Each line has a redacted text that may leave this laptop, and the unredacted text for the laptop's owner.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ from meshinfer.system.redaction import replaced, secret_texts, without_paths_and
 from meshinfer.wire.logs import MAX_TEXT_CHARACTERS, LogEntry, LogPage, LogQuery
 
 _NAMES = ("log.jsonl.1", "log.jsonl")
-"""The earlier and the present file."""
+"""File names of the rotated log and the current log."""
 _FILE_BYTES = 512 * 1024
-"""The size at which the present file replaces the earlier one. It holds about 3,000 messages."""
+"""Size at which the log is rotated, about 3,000 messages."""
 _PAGE_BYTES = 128 * 1024
-"""Half of the largest message between nodes."""
+"""Size limit of one page of log entries: half of the largest message between nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Line:
     entry: LogEntry
     whole: str = ""
-    """The whole text, if it differs from the shared one."""
+    """The unredacted text, if it differs from the redacted text."""
 
 
 def read_log(home: Path, query: LogQuery, *, is_for_owner: bool = False) -> LogPage:
-    """The entries that `query` selects. Only the owner of this laptop gets whole texts. Blocks on disk I/O."""
+    """The entries that `query` selects. They are redacted unless `is_for_owner`. Blocks on disk I/O."""
     lines = list(_lines(home))
     last = lines[-1].entry.number if lines else 0
     after = query.after if query.after <= last else 0  # the log was deleted meanwhile
@@ -78,7 +78,7 @@ def _lines(home: Path) -> Iterator[_Line]:
 def writing_log(home: Path, directories: Iterable[Path], secrets: Iterable[str]) -> Generator[None]:
     """Write meshinfer's messages to the log, in a thread. The caller holds the lock on the home.
 
-    `directories` and `secrets` are removed from what is shared.
+    `directories` and `secrets` are redacted from each entry's shareable text.
     """
     records: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
     file = _LogFile(home, secret_texts((home, *directories), secrets))
@@ -97,7 +97,7 @@ def writing_log(home: Path, directories: Iterable[Path], secrets: Iterable[str])
 
 class _Entries(QueueHandler):
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        """Word the message at once, because its arguments may change before it is written."""
+        """Format the message at once, because its arguments may change before it is written."""
         prepared = super().prepare(record)
         prepared.__dict__["shared"] = shared_text(record)
         return prepared
@@ -136,6 +136,6 @@ class _LogFile(RotatingFileHandler):
 
 
 def _cut(text: str) -> str:
-    """Shorten a text in the middle, because a traceback ends with its cause. Names can have invalid bytes."""
+    """Replace unencodable characters, and shorten a long text in the middle, since a traceback ends with its cause."""
     text, half = text.encode(errors="replace").decode(), MAX_TEXT_CHARACTERS // 2
     return text if len(text) <= MAX_TEXT_CHARACTERS else f"{text[: half - 1]}…{text[-half:]}"

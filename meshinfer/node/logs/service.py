@@ -1,4 +1,4 @@
-"""Reads the shared part of any node's log."""
+"""Reads the redacted log of any node in the mesh."""
 
 from __future__ import annotations
 

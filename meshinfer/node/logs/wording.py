@@ -1,8 +1,8 @@
 """Which log messages are for users, and what of a message may leave this laptop.
 
 Any error can quote a prompt, a file's name or a client's address, and no pattern finds those. So a message keeps its
-arguments only if it comes from code that handles nothing but laptops and models. Of any other, only the fixed wording
-and the numbers are shared. A traceback keeps its frames and the error's type.
+arguments only if it comes from code that handles nothing but laptops and models. Other messages keep only their format
+string and numeric arguments. A traceback keeps its frames and the error's type.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import traceback
 from pathlib import Path
 
 NOTICES = "meshinfer.cli.commands.up"
-"""The logger for the changes of the mesh that `api.admin.notices` words."""
+"""The logger for the messages about mesh changes, which `api.admin.notices` formats."""
 LIFETIME = "meshinfer.lifetime"
 """The logger for the agent's start and end. Only the log file has its messages."""
 
@@ -46,9 +46,9 @@ _IMPERSONAL = (
     "meshinfer.models.transfer",
     "meshinfer.transport.router",
 )
-"""The beginnings of the names of loggers whose arguments may be shared."""
+"""Name prefixes of the loggers whose messages contain no user data, and so need no redaction of their arguments."""
 _RELAYING = "meshinfer.machine.gpu_nodes"
-"""It repeats every message of another GPU's node, which has a log of its own."""
+"""The logger that forwards all messages of this machine's other GPU nodes. Its arguments are always redacted."""
 _LEFT_OUT = "<private>"
 
 

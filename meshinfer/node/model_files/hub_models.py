@@ -94,8 +94,8 @@ class HubModels:
         return await self._get(model_id, self._other_nodes(), fresh_seconds)
 
     async def get_or_estimate(self, model_id: ModelId) -> FoundOnHub:
-        """Like `get`, but describe a model of the catalogue from its card there if no node reaches the hub."""
-        # One plan asks many times, and each failure can take seconds.
+        """Like `get`, but fall back to the model card in the built-in catalogue if no node reaches the hub."""
+        # Reuse a recent fallback: one plan calls this many times, and each failed hub lookup can take seconds.
         if (known := self._estimates.get(model_id)) and trio.current_time() < known.asked_at + FRESH_SECONDS:
             return known
         try:

@@ -26,7 +26,7 @@ _KEYS_MESH_FILE = "client-keys-mesh"
 _RECEIVED_SUFFIX = ".received"
 """Suffix of an empty file that marks a user-created model as made by another laptop."""
 _PRIVATE_PREFIX = "private-"
-"""Releases up to 0.9.0 replicate every file whose name begins with a digit of its digest, also after a downgrade."""
+"""File name prefix of private records. It hides them from releases up to 0.9.0, which would replicate them."""
 
 
 def read_records(home: Path) -> list[ModelRecord]:
@@ -42,7 +42,7 @@ def read_records(home: Path) -> list[ModelRecord]:
 def write_records(home: Path, records: Iterable[ModelRecord], *, is_received: bool = False) -> None:
     """Write each record atomically to its own file. Does blocking I/O, and may raise OSError.
 
-    `is_received`: they come from another node.
+    `is_received` means that the records come from another node.
     """
     for record in records:
         path = _path_of(home, record)
@@ -59,9 +59,9 @@ def was_received(home: Path, record: ModelRecord) -> bool:
 
 
 def attributed(home: Path, records: Iterable[ModelRecord]) -> list[ModelRecord]:
-    """Label each tombstone that deletes another laptop's model, so that its maker keeps a private copy. Blocks.
+    """Label each tombstone that deletes another laptop's model, so that the creator keeps a private copy. Blocks.
 
-    The maker cannot decide that alone: a model that arrived under release 0.8.0 or earlier is not marked as received.
+    A laptop cannot tell alone that it created a model: releases up to 0.8.0 did not mark received models.
     """
     return [
         replace(each, label=BY_OTHER) if each.kind == OWN and not each.model_id and was_received(home, each) else each
@@ -72,8 +72,8 @@ def attributed(home: Path, records: Iterable[ModelRecord]) -> list[ModelRecord]:
 def leave_records(home: Path, kept_models: Container[str]) -> list[Path]:
     """Prepare a move to another mesh, and return the files that stay with the old one. Blocks.
 
-    Only private models follow, and the names of `kept_models`. The models that this laptop has shared follow as private
-    copies, because their user has not chosen to show them to the new mesh.
+    Only private models and the names of `kept_models` move to the new mesh. Models that this laptop has shared move as
+    private copies, because their user has not chosen to show them to the new mesh.
     """
     records, staying = read_records(home), list[Path]()
     private = {each.identity for each in records if each.kind == PRIVATE and each.model_id}
@@ -82,7 +82,7 @@ def leave_records(home: Path, kept_models: Container[str]) -> list[Path]:
             staying += (path := _path_of(home, record)), path.with_suffix(_RECEIVED_SUFFIX)
         copy = replace(record, kind=PRIVATE)
         if record.kind == OWN and record.model_id and not was_received(home, record) and copy.identity not in private:
-            with suppress(OSError):  # the model is still kept with the old mesh
+            with suppress(OSError):  # if the copy fails, the old mesh's records still have the model
                 write_records(home, [copy])
     return staying
 

@@ -69,7 +69,7 @@ class ModelRegistry:
         self.compare_found: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """Brings `found_namesakes` up to date."""
         self.clocks_ahead_ms: dict[NodeId, int] = {}
-        """How far other nodes' clocks were ahead of this node's when records were last fetched, the latest last."""
+        """How far other nodes' clocks were ahead of this node's at the last fetch of records, oldest reading first."""
 
     @property
     def records(self) -> tuple[ModelRecord, ...]:
@@ -102,7 +102,7 @@ class ModelRegistry:
         return None
 
     async def note(self, records: Iterable[ModelRecord]) -> None:
-        """Store records that are already stamped, except those that are outdated."""
+        """Store records that already have timestamps, unless a newer version is known."""
         await self._merge(records)
 
     async def note_deletion(self, model_id: ModelId, at_ms: int) -> None:
@@ -199,7 +199,7 @@ class ReplicatedRegistry(ModelRegistry):
         return None
 
     async def restore_from(self, directory: Path) -> None:
-        """Merge the records that were set aside in `directory`. A private copy of a model that returns is dropped."""
+        """Merge a rejoined mesh's records from `directory`, and drop private copies of models that are shared again."""
         for record in await self._this_node.in_thread(partial(read_records, directory)):
             is_received: bool = await self._this_node.in_thread(partial(was_received, directory, record))
             await self._merge([record], is_received=is_received)

@@ -1,8 +1,8 @@
 """Migrates the chats that releases up to 0.9.0 saved as shared models, which every member and client could read.
 
 `/save` wrote a file in `chats/` too. A shared model with such a file becomes private, and a tombstone deletes its copies
-on the other laptops. The mesh refuses those until their own update, so each laptop has made its own chats private by
-the time that it receives a tombstone.
+on the other laptops. A laptop cannot connect until it is updated too, so it has made its own chats private by the time
+that it receives a tombstone.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from meshinfer.wire.model_records import OWN, PRIVATE, ModelRecord
 log = logging.getLogger(__name__)
 
 _DONE = "chats-are-private"
-"""An empty file in the home. The migration runs only once, because a user may share a saved chat later."""
+"""Name of the file in the home that marks the migration as done. A rerun would hide chats that were shared later."""
 
 
 class _SavedChat(msgspec.Struct):
@@ -35,11 +35,11 @@ def make_saved_chats_private(home: Path) -> None:
         return
     files = {path.stem.casefold().removesuffix(LATEST): path for path in home.glob("chats/*.json")}
     try:
-        for place in (*home.glob("other-meshes/*"), home):  # of two chats with one name, the present mesh's is later
+        for place in (*home.glob("other-meshes/*"), home):  # home last, so its chat wins a name conflict
             for record in (each for each in read_records(place) if each.kind == OWN and each.model_id):
                 file = files.get(record.key.casefold())
                 if file and (not was_received(place, record) or _is_saved_in(file, record)):
-                    # One millisecond later, so that the tombstone spares what another laptop has made since.
+                    # Date the tombstone 1 ms after the record, so that a newer model of this name survives.
                     at_ms = record.at_ms + 1
                     write_records(home, [replace(record, kind=PRIVATE, at_ms=at_ms)])
                     write_records(place, [ModelRecord(OWN, record.key, at_ms=at_ms)])
