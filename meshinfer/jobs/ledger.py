@@ -365,7 +365,7 @@ class CopyLedger:
         """Hold the election for an unconfirmed copy: take over unless `others` has an origin or a more advanced copy."""
         origins = {node for node, each in others.items() if each.is_origin and each.version >= copy.version}
         if copy.is_origin or origins:
-            # The query has made this node a follower of any later origin, whose version will replace this one.
+            # Any newer origin made this node its follower when asked for its copy. Its journal will replace this one.
             if copy.is_origin or copy.origin in self.peers:
                 self.unconfirmed.pop(copy.request_id, None)
             staying = {node for node in origins & self._backups() if others[node].can_take_over}

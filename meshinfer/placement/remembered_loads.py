@@ -71,7 +71,7 @@ Raising it keeps the memory of a returning laptop occupied for longer.
 
 @dataclass(frozen=True, slots=True)
 class _Stamped:
-    """The field that an entry of `loads.json` has beside those of `Place`. Files of 0.8.0 and before lack it."""
+    """The timestamp stored with each `Place` in `loads.json`. Files of 0.8.0 and before lack it."""
 
     at_ms: Annotated[int, between(0, 2**53)] = 0
 

@@ -170,7 +170,7 @@ class RunnerProgress:
     heard_at: float = 0.0
     """When the runner's last message arrived; 0 if there was none."""
     silent_looks: int = 0
-    """Number of on-time checks since the runner's last message."""
+    """Liveness checks since the runner's last message, excluding those that the agent ran late."""
     longest_gap_seconds: float = 0.0
     """Longest recent time between a heartbeat and the message before it. It decays by `GAP_FADES`."""
     stuck_beats: int = 0
@@ -221,7 +221,7 @@ class RunnerProgress:
         )
 
     def checked(self) -> RunnerProgress:
-        """Count a check that was on time."""
+        """Count a liveness check that the agent ran on schedule."""
         return replace(self, silent_looks=self.silent_looks + 1, idle_looks=self.idle_looks + 1)
 
     def woken(self, now: float) -> RunnerProgress:

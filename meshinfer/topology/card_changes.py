@@ -34,7 +34,7 @@ class CardChanges(TypedDict, total=False):
 
     # agent
     api_url: str
-    # agent.card
+    # Written by `agent.card`
     name: str
     load: float
     models: tuple[HeldModel, ...]
@@ -44,26 +44,26 @@ class CardChanges(TypedDict, total=False):
     transfers: tuple[TransferReport, ...]
     extras: tuple[str, ...]
     disk_free_bytes: int | None  # `mesh.own_card` adjusts it when `placements` change
-    # mesh.mesh
+    # Written by `mesh.mesh`
     addresses: tuple[str, ...]
     leaving: bool
     pace: Pace
-    # mesh.own_card
+    # Written by `mesh.own_card`
     warning: str
     warning_topic: str
-    # mesh.links.coordinates
+    # Written by `mesh.links.coordinates`
     coordinate: Coordinate | None
-    # seats.service
+    # Written by `seats.service`
     seats: tuple[SeatReport, ...]
     placements: tuple[Placement, ...]
     memory_promised_bytes: int
     blocked: tuple[NodeId, ...]
-    # seats.standbys
+    # Written by `seats.standbys`
     backups: tuple[BackupReport, ...]
     on_battery: bool
-    # seats.helping
+    # Written by `seats.helping`
     helps: tuple[BackupReport, ...] | None
-    # machine.hardware, which also resets `memory_usable_bytes` and `speeds` when the hardware changes
+    # Written by `machine.hardware`, which also resets `memory_usable_bytes` and `speeds` when the hardware changes
     accelerator: str
     computes_float32: bool
     keeps_weights: bool
@@ -71,42 +71,42 @@ class CardChanges(TypedDict, total=False):
     memory_total_bytes: int
     runner_overhead_bytes: int
     gpu_interruptions: int
-    # machine.usable_memory
+    # Written by `machine.usable_memory`
     memory_usable_bytes: int
     memory_ceiling_bytes: int
-    # machine.devices
+    # Written by `machine.devices`
     engines: tuple[EngineName, ...]
     devices: tuple[Device, ...]
     pools: tuple[MemoryPool, ...]
     device_faults: tuple[str, ...]
-    # machine.layer_checks
+    # Written by `machine.layer_checks`
     model_faults: tuple[ModelFault, ...]
-    # machine.node_probes, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
+    # Written by `machine.node_probes`, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
     speeds: tuple[KindSpeed, ...]
-    # machine.disk_probe
+    # Written by `machine.disk_probe`
     disk_bytes_per_second: float
     disk_read_bytes_per_second: float
-    # failover.spare_layers
+    # Written by `failover.spare_layers`
     disk_use: DiskUse | None
-    # node.records.registry
+    # Written by `node.records.registry`
     model_records: str
-    # node.cache_control
+    # Written by `node.cache_control`
     stores_cache: bool
     cache_rules: CacheRules
-    # failover.replicas.sync
+    # Written by `failover.replicas.sync`
     replicas: tuple[ReplicaReport, ...]
-    # placement.demand
+    # Written by `placement.demand`
     keep_alive_seconds: float
     pinned: tuple[ModelId, ...]
     takes_copies: bool
-    # placement.claims
+    # Written by `placement.claims`
     claims: tuple[MemoryClaim, ...]
-    # placement.request_routing
+    # Written by `placement.request_routing`
     request_sizes: tuple[RequestSizes, ...]
-    # agent.pausing, and `ThisNode.start_draining` when the node leaves
+    # Written by `agent.pausing`, and `ThisNode.start_draining` when the node leaves
     draining: bool
     paused: bool
-    # node.dormancy
+    # Written by `node.dormancy`
     is_idle: bool
     is_dormant: bool
 

@@ -1,1 +1,1 @@
-"""Background responses and the page's chat completions, which run on `jobs`. Read `worker` first."""
+"""Background responses and the page's chat completions, which `jobs` replicates and takes over. Read `worker` first."""

@@ -243,9 +243,9 @@ class MicroBatches:
         insort_right(self._prompts, prompt, key=lambda each: each.priority)
 
     def set_aside(self) -> CacheHandle:
-        """Reserve a cache number for steps that run before a sequence is inserted.
+        """Reserve a KV cache id for a session's cache lookup and resume steps, which run before `insert`.
 
-        The first such step creates the cache.
+        Nothing is allocated yet: the first of those steps creates the cache.
         """
         return CacheHandle(next(self._cache_numbers))
 

@@ -65,8 +65,8 @@ class DiskReturns:
                 card,
                 chunk_tokens,
             )
-            # If none of `home`'s nodes was lost, a too small KV pool caused the switch to disk. So the pool must not
-            # shrink again.
+            # If no node of the earlier placement was lost, the model went to disk for a larger KV pool. So it returns to
+            # memory only with a pool that is at least as large.
             least_tokens = placement.pool_tokens if {*home.node_ids} <= {*placement.node_ids} else tokens + 1
             query = PlanQuery(among, card, workload, Constraints(), True, chunk_tokens)
             if same.pool_tokens >= least_tokens and (plan := await self._node.in_thread(partial(checked, query, same))):

@@ -47,8 +47,10 @@ HYSTERESIS = 0.15
 A smaller gain may be noise, since measurements are accurate to about 10 %.
 """
 IN_FLIGHT = 32
-"""Maximum number of micro-batches that decode at the same time. 32 fill a pipeline whose links take ten times as long as
-three stages. A higher value costs planning time."""
+"""Maximum number of micro-batches that decode at the same time. A higher value costs planning time.
+
+32 keep three stages busy even if the network takes ten times as long as the computation.
+"""
 MAX_CHUNKS_IN_FLIGHT = 1024
 """Maximum number of prefill chunks in flight, for links that take far longer than the stages."""
 WORTH_SPLITTING = 0.03

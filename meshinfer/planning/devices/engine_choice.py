@@ -37,7 +37,7 @@ def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
     found = [each for each in previews if each.plans]
     if len(previews) == 1:
         return previews[0]
-    if not found:  # Report the refusal that counted the most memory, preferring a search that could split the model.
+    if not found:  # No plans: prefer a "memory" or "layers" refusal, then "cut". The last search wins ties.
         return max(reversed(previews), key=lambda each: _refusal_rank(each.refusals[0].constraint))
     chosen = found[0]
     for each in found[1:]:

@@ -151,7 +151,7 @@ def with_headroom(
     positions = cuts.positions
     fullest = max(share(place, a, b) for place, (a, b) in enumerate(pairwise(positions)))
     low, high = 0, -(-fullest * SHARE_STEPS // FULL)
-    # Start the bisection just below the current memory share. Usually no better cuts exist, and one step proves that.
+    # First try a limit just below the fullest node's memory fraction. That usually fails, ending the bisection.
     middle = high - 1
     while high - low > 1:
         limit = middle * FULL // SHARE_STEPS
