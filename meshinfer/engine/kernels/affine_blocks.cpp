@@ -128,9 +128,10 @@ void multiply_rows(const Weights& w, const char* plane, char* scratch, Prefetch&
     const Ints a = two[0], b = two[1];
     two[0] = __builtin_shuffle(a, b, EVEN), two[1] = __builtin_shuffle(a, b, EVEN + 1);
   }
-  Type::interleave_factors(w, 0, w.columns, factors, STEP);
 
-  Prefetch ahead = cursor;
+  // The last loop takes a quarter of the time, so it makes up to that share of the prefetches. The memory would idle otherwise.
+  const uint64_t size = PANEL_ROWS * w.pitch, last_bytes = std::min<uint64_t>(size / 4, 8192);
+  Prefetch ahead{cursor.at + (last_bytes / 2 << Prefetch::FRACTION_BITS), cursor.step * (size - last_bytes) / size, cursor.has_one_stream};
   const char* at = w.values;
   const Ints* in = inputs;
   const int step = W * SECTION * bytes(w.format) / w.group;
@@ -148,11 +149,14 @@ void multiply_rows(const Weights& w, const char* plane, char* scratch, Prefetch&
     store((float*)sums + done, (Floats)sums_of_runs<Type::WORDS>(parts));
   }
 
+  Type::interleave_factors(w, 0, w.columns, factors, STEP);
+  ahead.step = cursor.step * 4 * last_bytes / size;
   Floats totals[2] = {};
   for (int first = 0; first < sections; first += 4)
     unrolled<2>([&](int part) INLINE {
       Words four[4];
       read_four_words(sums + 4 * (part * W * sections + first), 4 * sections, four);
+      unrolled<Type::WORDS / 4>([&](int) INLINE { ahead.fetch(); });
       for (int i = 0, s = first; i < 4 && s < sections; ++i, ++s) {
         const Packed<Type> numbers(factors + s * STEP, 0, part);
         totals[part] += floats((Ints)four[i]) * (numbers.factor() * x[s].scale);
