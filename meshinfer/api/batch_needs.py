@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 ModelsTest = Callable[[dict[str, str]], bool]
-"""Takes the ids of a batch's models, by name."""
+"""A predicate on a batch's models, which are given as ids by name."""
 
 
 class NeedingBatch(TypedDict):
-    """A running batch that will load a model again, and the command that ends it. Another's id is its handle."""
+    """A running batch that will load a model again, and the command that ends it. Another sender's batch has its handle as id."""
 
     batch_id: str
     name: str

@@ -331,9 +331,9 @@ class LoadRecords:
     expiry      a remembered model is evicted, or idle for too long  does not load it again until its next start
     keep-alive  a request changes the model's keep-alive             its earlier instances take that time
 
-    A record's stamp exceeds those of all the model's records that its author knows. So clocks decide only between commands
-    whose nodes were apart. Requests leave no stamp. Each node compares its last one with the time of a new unload, converted
-    from the author's clock.
+    Stamps are hybrid logical clocks: a new record is stamped later than every record of the model that its author knows.
+    So wall clocks order only commands given during a partition. Requests have no stamp. Each node compares the time of
+    its last request with that of a new unload, converted from the author's clock.
 
     `run` deletes the instances that have missed an unload.
     """

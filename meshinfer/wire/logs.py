@@ -1,4 +1,4 @@
-"""The entries of a node's log, and the call that reads those of another node (`node.logs`)."""
+"""The entries of a node's log, and the call that reads another node's log (`node.logs`)."""
 
 from __future__ import annotations
 

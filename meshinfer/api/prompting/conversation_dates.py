@@ -5,7 +5,7 @@ conversation therefore keeps the date on which it began.
 
 Each request records a digest of its messages up to the last assistant message. The next turn finds its start date by
 looking up the digests of its own prefixes. The records are stored in a file beside the prefix cache, so both survive a
-restart. Like a block's name (`prefix_cache.blocks`), a recorded digest confirms only a guess of all messages up to it.
+restart. As with a block's name (`prefix_cache.blocks`), only someone who has all those messages can match a digest.
 """
 
 from __future__ import annotations
