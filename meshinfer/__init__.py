@@ -9,7 +9,7 @@ The names in `__all__` are the supported Python API (docs/reference/python-api.m
 from importlib import import_module
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 
 def __getattr__(name: str) -> object:
