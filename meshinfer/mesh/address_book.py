@@ -72,7 +72,7 @@ class AddressBook:
 
 class _StoredBook(TypedDict):
     nodes: list[Any]
-    """Entries are validated one by one, so that an invalid entry does not discard the others."""
+    """The address book's raw entries. Each is validated separately, so an invalid one does not discard the rest."""
 
 
 def _read(path: Path) -> dict[NodeId, tuple[str, ...]]:

@@ -52,14 +52,14 @@ class AddressUpkeep:
         while True:
             await sleep_to_tick(UPKEEP_SECONDS)
             addresses = self._transport.addresses()
-            # Retry all failed addresses: they may be reachable over the new network.
+            # This node has a new address. Retry all failed dials, which may succeed over the new network.
             if not set(addresses) <= set(self._own_card.card.addresses):
                 self._dial_plan.forget_failures()
                 self._redial()
             self._own_card.update(addresses=addresses)
             self._key_copies.check(trio.current_time())
-            # Also update the address book periodically. When the connection event is handled, the dialled address has
-            # not yet been recorded as working.
+            # Update the address book here as well as on connection: the connection event is handled before the dialled
+            # address has been recorded as working.
             for peer in self._transport.peers():
                 if (heard := self._view.get(peer)) is not None:
                     self.remember(peer, heard.card.addresses)

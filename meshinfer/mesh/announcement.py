@@ -51,14 +51,14 @@ class Heard:
         return _DORMANT_SLOWDOWN if self.card.is_dormant else 1.0
 
     def says_the_same_as(self, other: Heard) -> bool:
-        """Whether both announcements give the same topology (`NodeCard.substance`).
+        """Whether both announcements give the same topology: equal significant card fields and link measurements.
 
         Link ages and suspects are ignored.
         """
         return _substance(self) == _substance(other)
 
     def stands_as(self, other: Heard) -> bool:
-        """Whether both announcements have the same `NodeCard.substance`, suspects and link targets.
+        """Whether both announcements have the same significant card fields, suspects and link targets.
 
         Link measurements may differ.
         """
@@ -152,11 +152,11 @@ class AnnouncementInterval:
     """
 
     def __init__(self, card: NodeCard, now: float) -> None:
-        """Start in the unsettled state, with `card` just announced."""
+        """Start with the short interval that follows a change in the mesh. `card` has just been announced."""
         self._announced, self._announced_at = card, now
         self._unsettled_since = now
         self._links_drifted = False
-        """Link measurements have changed since the last announcement."""
+        """Whether this node's link measurements have changed since its last announcement."""
 
     def unsettle(self, now: float) -> None:
         """Record a change anywhere in the mesh, which shortens the announcement interval from `now` on."""

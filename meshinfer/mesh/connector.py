@@ -77,7 +77,7 @@ class Connector:
                 await watch.changed()
 
     def reconsider(self) -> None:
-        """Re-evaluate what to dial, after a change that may affect it."""
+        """Wake the dial loop to re-evaluate which nodes to dial, after members, addresses or connections changed."""
         self._changes.notify()
 
     def redial(self, node: NodeId) -> None:
@@ -88,7 +88,7 @@ class Connector:
             self._nursery.start_soon(self._dial, dial, name=f"redial {node}")
 
     async def connect(self, node: NodeId) -> None:
-        """Dial `node`, and wait until it is connected or no address and no relay is left to try. The caller sets the deadline."""
+        """Dial `node` and wait until it connects or all addresses and relays have failed. Has no timeout of its own."""
         watch = self._changes.watch()
         self.redial(node)
         while node not in self._transport.peers() and (

@@ -38,7 +38,7 @@ class Dial:
     """One attempt to connect: the addresses are tried in order until one works."""
 
     node: NodeId | None
-    """The expected node. None accepts any node, because the user supplied only an address."""
+    """The node that must answer the dial. None accepts any node, for an address that the user supplied."""
     addresses: tuple[str, ...]
     is_invitation: bool = False
 
@@ -50,7 +50,7 @@ class _FailingAddress:
 
 
 class DialPlan:
-    """All known addresses and their recent failures."""
+    """Schedules dials to other nodes, from all their known addresses and each address's recent failures."""
 
     def __init__(
         self,

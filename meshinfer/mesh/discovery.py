@@ -109,7 +109,7 @@ class DiscoverySchedule:
 RECHECK_SECONDS = 5.0
 """Interval of the check for changed interfaces. Listing them takes 0.1 ms."""
 _DORMANT_RECHECK_SECONDS = 15.0
-"""Replaces `RECHECK_SECONDS` on a dormant node. Peers cannot find the node in a new network before this check."""
+"""How often a dormant (idle) node checks for changed interfaces. Raising it delays its discovery in a new network."""
 _ASLEEP_POLL_SECONDS = 0.5
 UNHEARD_SECONDS = 10.0
 """Time within which this node must receive its own mDNS announcement, or the user is warned.
@@ -131,20 +131,20 @@ JOINERS = "\u200c\u200d"
 
 @dataclass(frozen=True, slots=True)
 class PeerSeen:
-    """A node of this mesh announced itself."""
+    """A discovery result: a node of this mesh has announced itself by mDNS."""
 
     node_id: NodeId
     name: str
     addresses: tuple[str, ...]
     platform: str = ""
-    """The node's platform, as on its card."""
+    """The discovered node's platform, from its TXT record, in the same form as `NodeCard.platform`."""
     start: str = field(default="", compare=False)
     """A marker from the TXT record that changes with each announcement."""
 
 
 @dataclass(frozen=True, slots=True)
 class AnotherMesh:
-    """An agent of another mesh is on this network."""
+    """A discovery result: an agent that belongs to a different mesh has announced itself on this network."""
 
     mesh_id: str
     node_id: NodeId
@@ -163,7 +163,7 @@ Hint = PeerSeen | AnotherMesh
 
 @dataclass(frozen=True, slots=True)
 class Self:
-    """What this agent announces about itself."""
+    """The identity that this agent announces in its mDNS TXT record."""
 
     node_id: NodeId
     mesh_id: str
@@ -226,7 +226,7 @@ class Discovery:
     """The addresses at which this node can be dialled now."""
     on_hint: Callable[[Hint], None]
     is_alone: Callable[[], bool] = lambda: False
-    """Whether this node is connected to no other."""
+    """Returns whether this node has no connected peers, in which case mDNS announcements are more frequent."""
     is_explained: Callable[[], bool] = lambda: False
     """Whether the user has already been warned that this machine blocks access to the local network."""
     _hints: deque[Hint] = field(default_factory=lambda: deque(maxlen=WAITING_HINTS))
@@ -251,7 +251,6 @@ class Discovery:
             self._alias_changes.notify()
 
     async def run(self) -> None:
-        """Announce and listen until cancelled."""
         on_record = partial(self._on_record, trio.lowlevel.current_trio_token())
         schedule = DiscoverySchedule()
         responder: Responder | None = None
@@ -323,7 +322,7 @@ class Discovery:
         return Announced(own.node_id, {key: cut(text) for key, text in texts.items()}, own.start)
 
     def _on_record(self, token: trio.lowlevel.TrioToken, texts: dict[str, str], addresses: list[str]) -> None:
-        """Queue a hint for the trio thread. Runs in one of zeroconf's threads."""
+        """Parse a received mDNS record, and queue the result for the trio thread. Runs in one of zeroconf's threads."""
         if texts.get("start", "").startswith(self.own.start):
             self._heard_itself = True
         roster = self.roster
@@ -358,7 +357,10 @@ def _usable(alias: Alias | None) -> Alias | None:
 
 
 async def _drop_alias(responder: Responder) -> bool:
-    """Stop answering the mesh's name without a restart, which would make peers dial a leaving node. False on error."""
+    """Stop answering the mesh's `.local` name. Returns False on error.
+
+    The mDNS responder is not restarted, because its new announcement would make peers dial a node that is leaving.
+    """
     try:
         await trio.to_thread.run_sync(responder.drop_alias)
     except Exception as error:  # noqa: BLE001 - zeroconf raises many types; a new responder follows
@@ -368,7 +370,7 @@ async def _drop_alias(responder: Responder) -> bool:
 
 
 async def _close(responder: Responder | None) -> None:
-    """Send goodbye packets in a thread. A thread that hangs is abandoned and ends with the process."""
+    """Close the responder in a thread, which sends mDNS goodbye packets. If the thread hangs, it is abandoned."""
     if responder is not None:
         with trio.move_on_after(CLOSE_SECONDS):
             await trio.to_thread.run_sync(responder.close, abandon_on_cancel=True)

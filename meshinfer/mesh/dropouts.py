@@ -49,7 +49,7 @@ class Dropouts:
         transport.serve(WHY_LOST, self._on_question)
 
     def all(self) -> list[Dropout]:
-        """The recent losses, with their times on the event loop's clock."""
+        """The recent outages of neighbours, with their times on the event loop's clock."""
         now = sleepless_time()
         slept, since = now - trio.current_time(), now - _RECENT_SECONDS
         return [
@@ -59,7 +59,7 @@ class Dropouts:
         ]
 
     def lost(self, node: NodeId, *, is_overloaded: bool, has_hung_up: bool) -> None:
-        """Record a loss with the likeliest cause. `is_overloaded` is from the node's last card."""
+        """Record that `node` became unreachable, with a guessed cause. `is_overloaded` comes from its last card."""
         now = sleepless_time()
         cause = "ended" if has_hung_up else "overloaded" if is_overloaded else "unknown"
         report = Dropout(node, now, cause)
@@ -71,11 +71,11 @@ class Dropouts:
     def back(self, node: NodeId) -> None:
         if loss := self._open.pop(node, None):
             loss.report = replace(loss.report, back_at=sleepless_time())
-            with suppress(trio.WouldBlock):  # if the queue is full, the guessed cause stays
+            with suppress(trio.WouldBlock):  # if the queue is full, the neighbour is not asked for the outage's cause
                 self._ended.send_nowait(loss)
 
     def left(self, node: NodeId) -> None:
-        """Delete the ongoing outage of `node`, whose announcement that it leaves arrived after the disconnection."""
+        """Delete the ongoing outage of `node`: it left on purpose, but said so only after the connection closed."""
         if (loss := self._open.pop(node, None)) and loss in self._losses:
             self._losses.remove(loss)
 
@@ -94,7 +94,7 @@ class Dropouts:
                 await trio.sleep(_ASK_SECONDS)
                 continue
             own = self._standstills.cause_at(lost_at)
-            # Prefer the neighbour's cause, because the failure detector already discounts this node's own stalls.
+            # Prefer the cause that the neighbour reports: the failure detector already discounts this node's stalls.
             is_own = theirs == "network" and own != "network"
             loss.report = replace(loss.report, cause=own if is_own else theirs, is_own_fault=is_own)
             break

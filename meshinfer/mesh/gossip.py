@@ -1,11 +1,10 @@
 """Distributes each node's announcement (card, links, suspects) to all nodes, by push and pull.
 
 - *Push.* A node publishes only its own announcement: at once after a change, every two seconds while the mesh is
-  unsettled, every four seconds in a quiet one, and every minute in a dormant one (`announcement`).
-  Changes are collected for 50 ms. After its
-  first few announcements, a node that changes constantly is limited to two a second: each announcement costs every
-  other node 3 ms (measured with gossipsub among five nodes, each of which forwards it to all). So no per-token data
-  belongs here.
+  unsettled, every four seconds in a quiet one, and every minute in a dormant one (`announcement`). Changes are
+  collected for 50 ms. After its first few announcements, a node that changes constantly is limited to two a second:
+  each announcement costs every other node 3 ms (measured with gossipsub among five nodes, each of which forwards it to
+  all). So no per-token data belongs here.
 - *Pull.* Two nodes that connect ask each other for everything they lack, and every ten seconds each node asks a
   random neighbour. This repairs lost pushes. A live neighbour that was silent for six seconds is asked directly, so
   the mesh keeps working, more slowly, when push fails.
@@ -114,13 +113,13 @@ class GossipStatistics:
     """Number of received announcements that were newer than the version in the view."""
     stale: int
     refused: int
-    """Announcements that were forged or malformed, or did not fit into the view."""
+    """Number of received announcements that were forged or malformed, or exceeded the view's size limit."""
     pulls: int
     pulls_failed: int
 
 
 class Gossip:
-    """The driver of push and pull between `transport` and `view`."""
+    """Publishes this node's announcement, pulls missed ones from neighbours, and merges all of them into `view`."""
 
     def __init__(
         self,
@@ -155,7 +154,7 @@ class Gossip:
         self._interval = AnnouncementInterval(own_card.card, -math.inf)
         self._changes = ChangeSignal()
         self._soon, self._urgent = ChangeSignal(), ChangeSignal()
-        """`_soon` is notified of every change of the card, `_urgent` only of urgent ones."""
+        """Signals for the publisher: `_soon` for any change of the card, `_urgent` for liveness or seat states."""
         self._pulling: set[NodeId] = set()
         """Peers with a pull in progress or queued."""
         self._send_ask, self._receive_ask = trio.open_memory_channel[NodeId](PULLS_WAITING)
@@ -262,7 +261,7 @@ class Gossip:
         credit, credited = float(BURST), trio.current_time()
         while True:
             due = self._next_repeat()
-            # Re-check at least once per period: the pace may change without waking this task.
+            # Wake at least once per period, because the announcement interval may change without a signal.
             has_changed = False
             with move_on_at_tick(PERIOD_SECONDS, deadline=due):
                 await watch.changed()
@@ -303,7 +302,7 @@ class Gossip:
                 self.pull_soon(self._rng.choice(neighbours))
 
     def _is_overdue(self, peer: NodeId, now: float) -> bool:
-        """Whether a neighbour's announcement is overdue. An active node allows a dormant neighbour no extra time."""
+        """Whether `peer`'s announcement is overdue. A dormant peer gets extra time only if this node is idle too."""
         heard = self._view.get(peer)
         slowdown = heard.slowdown if heard and self._own_card.card.is_idle else 1.0
         return self._view.age_seconds(peer, now) > 3 * PERIOD_SECONDS * rarity(self._view.count) * slowdown
@@ -353,7 +352,7 @@ class Gossip:
                 self._own_card.outbid(incarnation)
             held = self._view.get(caller) if node == caller and self._own_card.card.is_dormant else None
             if held and (incarnation, version) > held.card.order:
-                self.pull_soon(caller)  # the lost announcement may be the one that wakes this node
+                self.pull_soon(caller)  # this dormant node missed an announcement, which might have woken it
         chosen: list[SignedAnnouncement] = []
         size = 0
         more = False

@@ -27,9 +27,9 @@ RELAYS = 3
 A single relay may be behind the same broken switch; each further one costs a call and a ping per suspicion.
 """
 PING_SECONDS = 0.3
-"""How long a relay waits for the target on a LAN."""
+"""In an indirect probe on a LAN, how long the relaying node waits for the target's ping reply."""
 ASK_SECONDS = 0.45
-"""Timeout for a relay's reply on a LAN.
+"""In an indirect probe on a LAN, how long this node waits for a relaying node's result.
 
 It ends before the 0.5 s grace period for re-establishing a lost connection, so the result arrives in time.
 """
@@ -60,7 +60,7 @@ class IndirectProbes(TaskHost):
         self._transport, self._relays, self._on_event, self._rng = transport, relays, on_event, rng
         self._extra_rtt_seconds = extra_rtt_seconds
         self._asking: set[NodeId] = set()
-        """Targets with a probe in progress."""
+        """The silent nodes for which an indirect probe is in progress."""
         transport.serve(PING_FOR_ME, self._answer)
 
     def ask(self, target: NodeId) -> None:

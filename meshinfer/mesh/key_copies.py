@@ -49,7 +49,7 @@ class KeyCopies:
         """`dial` starts a handshake with whatever listens at an address, and returns at once."""
         self._own_card, self._home, self._own_addresses, self._dial = own_card, home, own_addresses, dial
         self._checked_at: dict[str, float] = {}
-        """When each address was last checked; oldest first."""
+        """When this node last dialled each address at which a copy of its key may be running; oldest first."""
         self._found: dict[str, float] = {}
         """When each agent with a copy of this node's key was last seen, by address.
 

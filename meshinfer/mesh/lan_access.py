@@ -43,9 +43,9 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 5.0
 PEERS_SECONDS = 15.0
-"""Interval for probing the same peers again. It is long because their firewalls may log each attempt."""
+"""Interval of LAN access probes to an unchanged set of peers. It is long, as their firewalls may log each probe."""
 CONNECT_SECONDS = 4.0
-"""Timeout of the TCP probe. It exceeds the 3 s after which Linux reports an absent host."""
+"""Timeout of the TCP connection that tests LAN access. It exceeds the 3 s after which Linux reports an absent host."""
 ABSENT_SECONDS = 2.0
 """An EHOSTUNREACH that arrives after this delay means that the peer is absent, not that the LAN is blocked.
 
@@ -164,7 +164,6 @@ class LanAccess:
     on_change: Callable[[str], None]
 
     async def run(self) -> None:
-        """Check until cancelled."""
         warning, tried, tried_at = "", None, 0.0
         while True:
             # Run the first check at once, so that its result is on the card when `service install` reads it.

@@ -25,7 +25,7 @@ CHANGES_APART_SECONDS = 0.05
 
 
 class LiveTopology:
-    """The cached topology and its change signal."""
+    """Caches the topology (the live nodes' cards and the links between them), and signals its significant changes."""
 
     def __init__(self, view: View, membership: Membership, own_card: OwnCard, on_others: Callable[[], None]) -> None:
         """
@@ -40,7 +40,7 @@ class LiveTopology:
         """The live nodes at the last check."""
         self._topology = view.topology(self._live, own_card.card)
         self._is_stale = False
-        """An input may have changed since `_topology` was computed."""
+        """Whether an announcement, a member's state or this node's card may have changed since the last rebuild."""
         self._substance_changed = False
         """Whether a significant change has yet to be signalled on `changes`."""
         self._input_changes = ChangeSignal()
@@ -70,7 +70,7 @@ class LiveTopology:
                 await trio.sleep(CHANGES_APART_SECONDS)
 
     def _update_live(self) -> None:
-        """Update the set of live nodes."""
+        """Recompute which nodes are alive. If that has changed, log the new nodes and call `_on_others`."""
         live = self._view.live(self._membership.alive_or_suspect(), self._membership.dead(), trio.current_time())
         if live != self._live:
             for node in sorted(live - self._live):

@@ -76,7 +76,7 @@ from meshinfer.mesh.membership_events import (
 )
 
 MAX_MEMBERS = 2048
-"""Limit of the member list, equal to a view's capacity.
+"""Maximum size of the member list. It equals the number of nodes whose announcements this node can hold.
 
 Connected nodes are never evicted; the transport bounds their number.
 """
@@ -165,16 +165,16 @@ class FailureTimeouts:
     One reply of 1.5 s or more raises the timeout to this limit. Five fast replies bring it back to 2 s.
     """
     late_seconds: float = 0.25
-    """Event-loop delay that adds one unit of `SelfDoubt`, which stretches timeouts. Shorter delays add a fraction."""
+    """Event-loop delay that adds 1 to Lifeguard's score, which stretches timeouts. A shorter delay adds a fraction."""
     confirmations: int = 3
-    """Confirmations that shorten a suspect's timeout to `dead_min_seconds`.
+    """Number of independent confirmations of a suspicion that shorten the suspect's timeout to `dead_min_seconds`.
 
     Fewer suffice if fewer nodes could confirm.
     """
     self_doubt_max: int = 4
-    """Maximum units of self-doubt. Each stretches the timeouts by half."""
+    """Maximum of Lifeguard's local health score (`SelfDoubt`). Each unit lengthens the failure timeouts by 50 %."""
     self_doubt_fades_seconds: float = 2.0
-    """Time in which one unit of self-doubt fades."""
+    """Time in which Lifeguard's local health score (`SelfDoubt`) decays by one unit."""
     accuse_seconds: float = 10.0
     """How long a dead node is still announced as a suspect, so that it can refute this if it is alive."""
     forget_after_seconds: float = 600.0
@@ -209,13 +209,13 @@ class SelfDoubt:
         """`most`: the maximum number of units; `fades_seconds`: the time in which one unit fades."""
         self._max_units, self._fades_seconds = most, fades_seconds
         self._units = 0.0
-        """The score at the time `_since`, from which it decays linearly."""
+        """The local health score at the time `_since`. It decays linearly from then on."""
         self._since = 0.0
         self._standstills: deque[tuple[float, float]] = deque(maxlen=MAX_STOPS)
-        """(start, end) of the most recent stalls."""
+        """The (start, end) times of the most recent stalls of this node's event loop."""
 
     def units(self, now: float) -> float:
-        """Return the current score after decay. It is 0 on a healthy node."""
+        """Return the local health score after its decay until `now`. It is 0 on a healthy node."""
         return max(0.0, self._units - (now - self._since) / self._fades_seconds)
 
     def stretch(self, now: float) -> float:
@@ -243,28 +243,28 @@ class _Member:
     """When the member entered `state`."""
     cause: str
     incarnation: int = 0
-    """The member's highest known incarnation."""
+    """The member's highest known SWIM incarnation, which it raises at each start and to refute a suspicion."""
     left_incarnation: int = -1
     """Incarnation of the last card that announced the member's departure, or −1 if none did."""
     connected: bool = False
     unanswered: int = 0
-    """Pings since the last reply, over the current connection."""
+    """Number of pings sent to the member over the current connection since its last reply."""
     silent_since: float = 0.0
     """When the oldest unanswered ping was sent; meaningless if there is none."""
     slowest_seconds: float = 0.0
-    """The slowest recent reply, without the time for which this node stalled.
+    """The member's slowest recent ping round trip, minus any time for which this node's event loop stalled.
 
     It decays, and is capped at `slow_max_seconds / slow_factor`.
     """
     blamed: bool = False
     """Whether a broken channel or a late step was blamed on the member since its last ping reply."""
     accusers: set[NodeId] = field(default_factory=set[NodeId])
-    """The nodes that currently accuse this member. Accusations of an outdated incarnation do not count."""
+    """The nodes that announce this member as a suspect. Suspicions of an outdated incarnation do not count."""
     suspected_incarnation: int = 0
     """The member's incarnation when it last became suspect."""
     redial_failed: bool = False
     others: Literal["unknown", "reach", "do not"] = "unknown"
-    """Result of the indirect probe since the member became suspect."""
+    """Whether other nodes reach the member, according to the indirect probe since it became suspect."""
     reached_by: str = ""
     """A description of the evidence that the suspect is alive."""
     relays_silent: bool = False
@@ -325,7 +325,7 @@ class Membership:
         return member.state if member else None
 
     def alive_or_suspect(self) -> frozenset[NodeId]:
-        """Neighbours that count as members, on this node's own evidence."""
+        """The neighbours that this node's own failure detector considers alive or only suspect."""
         return frozenset(node for node, m in self._members.items() if m.state in ("alive", "suspect"))
 
     def doubtful(self) -> frozenset[NodeId]:
@@ -375,11 +375,11 @@ class Membership:
         return member.extra_rtt_seconds if member else 0.0
 
     def self_doubt(self, now: float) -> float:
-        """The current units of `SelfDoubt`, each of which stretches the timeouts by half. 0 on a healthy node."""
+        """Lifeguard's local health score: 0 on a healthy node. Each unit lengthens the failure timeouts by 50 %."""
         return self._doubt.units(now)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """Process one event, after the timers that are due by `now`."""
+        """Fire the timers that are due by `now`, then process `event`. Returns the effects to perform."""
         if isinstance(event, Late):
             self._discount_standstill(event.seconds, now)
         effects = self._run_timers(now) if self._next_wakeup is not None and self._next_wakeup <= now else []
@@ -475,7 +475,7 @@ class Membership:
     def _handle_card(self, node: NodeId, incarnation: int, leaving: bool, now: float) -> list[Effect]:
         member = self._members.get(node)
         if member is None:
-            return []  # not a neighbour: only the view keeps track of it
+            return []  # the failure detector tracks only neighbours; other nodes' liveness comes from gossip
         newer = incarnation > member.incarnation
         member.incarnation = max(member.incarnation, incarnation)
         if newer:
@@ -551,7 +551,7 @@ class Membership:
         return effects
 
     def _decide_lost_connection(self, node: NodeId, member: _Member, now: float) -> list[Effect]:
-        """Decide about a lost connection as soon as the re-dial and the indirect probe have both ended.
+        """Declare a disconnected suspect dead or distant once the re-dial has failed and the indirect probe has ended.
 
         A member that is connected but silent keeps its full timeout.
         """
@@ -610,6 +610,6 @@ class Membership:
             effects.append(AskOthers(node))
         elif after == "alive":
             member.blamed = False
-            # Nodes that still suspect the member will repeat their accusation within two seconds.
+            # Forgetting the accusers is safe: nodes that still suspect the member announce that again within 2 s.
             member.accusers.clear()
         return effects

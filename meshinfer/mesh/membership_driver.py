@@ -25,12 +25,12 @@ log = logging.getLogger(__name__)
 HELD_DEAD_SECONDS = FailureTimeouts().dead_min_seconds
 """Shortest stall after which other nodes may have declared this node dead."""
 RESUMING_SECONDS = 1.5
-"""Minimum time for which a node counts as resuming after a stall.
+"""Minimum time after a stall or suspension for which this node treats its knowledge of the mesh as stale.
 
 The node needs this time to learn of instances that others have placed meanwhile. On a busy machine, 0.5 s is too short.
 """
 ALONE_SECONDS = 10.0
-"""Maximum time for which a resuming node waits to hear from its former neighbours.
+"""Maximum time that a node waits, after a stall or suspension, to hear from its former neighbours.
 
 The wait must cover the two to five seconds that Wi-Fi needs after the lid opens. A higher value delays a user who has
 moved the laptop to another network.
@@ -43,9 +43,7 @@ They may be old messages that were buffered in a socket.
 
 
 class Resuming:
-    """Tracks whether this node is resuming: it was suspended, or its event loop was blocked, until a moment ago.
-
-    Pure.
+    """Tracks whether this node is *resuming*: a suspension or a stall of its event loop has only just ended. Pure.
 
     Other nodes may have declared it dead meanwhile. Its connections are stale, so live peers look dead, and instances
     that look broken from here may have been repaired long ago. So a resuming node makes no decision that concerns other
@@ -58,7 +56,7 @@ class Resuming:
         self._resumed_at = -math.inf
         self._heard_at = -math.inf
         self._had_neighbours = False
-        """There were neighbours before the stall."""
+        """Whether this node had neighbours before its last stall or suspension."""
 
     def stood_still(self, seconds: float, now: float, *, in_company: bool) -> None:
         """Record a stall of `seconds` that ended at `now`.
@@ -116,14 +114,14 @@ class MembershipDriver:
         self._last_run = math.inf
         """When the event loop was last seen running; infinite before `run`."""
         self._tick_seconds = TICK_SECONDS
-        """The period with which the current wait of `run` began. It is longer on a dormant node."""
+        """The interval of the stall check when `run` last went to sleep. It is longer on a dormant (idle) node."""
         self._suspended_seconds = suspended_seconds()
         """Total suspension time of the machine at `_last_run`."""
         self._resuming = Resuming()
         self.standstills = Standstills()
 
     async def run(self) -> None:
-        """Drive the timers until cancelled."""
+        """Send timer events to the failure detector, and check for event-loop stalls, until cancelled."""
         watch = self._wakeup_changed.watch()
         self._last_run, self.standstills.started_at = trio.current_time(), sleepless_time()
         while True:
@@ -157,7 +155,7 @@ class MembershipDriver:
             self._wakeup_changed.notify()
 
     def was_declared_dead(self) -> None:
-        """Treat a report of this node's death as a stall if it is dormant, because its rare checks can miss a stall."""
+        """Assume a stall if a peer declared this node dead while it was idle, when stalls are rarely checked for."""
         if self._tick_seconds > TICK_SECONDS:
             self._resuming.stood_still(HELD_DEAD_SECONDS, trio.current_time(), in_company=True)
 

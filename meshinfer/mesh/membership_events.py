@@ -43,12 +43,12 @@ class PingSent:
 class PingAnswered:
     node: NodeId
     seconds: float = 0.0
-    """Round-trip time."""
+    """The round-trip time of the answered ping."""
 
 
 @dataclass(frozen=True, slots=True)
 class OthersReach:
-    """The relay `by` just received a reply from `node`."""
+    """An indirect probe succeeded: the node `by` has just received a ping reply from the suspect `node`."""
 
     node: NodeId
     by: NodeId
@@ -56,16 +56,16 @@ class OthersReach:
 
 @dataclass(frozen=True, slots=True)
 class OthersDoNot:
-    """No relay reaches `node`, or there was no relay to ask."""
+    """An indirect probe failed: none of the asked nodes reaches the suspect `node`, or there was no node to ask."""
 
     node: NodeId
     unanswered: int
-    """Number of relays that did not answer at all: a hint that this node itself is unreachable."""
+    """Number of nodes that ignored the indirect probe request, which suggests that this node itself is cut off."""
 
 
 @dataclass(frozen=True, slots=True)
 class Blamed:
-    """The data path has lost `node`: a channel to it broke, or its step was late."""
+    """Inference traffic suggests that `node` has failed: a channel to it broke, or its pipeline step was late."""
 
     node: NodeId
 
@@ -101,7 +101,7 @@ class Late:
 
 @dataclass(frozen=True, slots=True)
 class TimePassed:
-    """The timer of `next_wakeup` has expired."""
+    """A timer event, on which the failure detector checks its timeouts. Due at `Membership.next_wakeup`."""
 
 
 EventOfNode = (
@@ -123,7 +123,7 @@ class StateChanged:
 
 @dataclass(frozen=True, slots=True)
 class LinkDoubted:
-    """`node` is suspect but others reach it (`Membership.out_of_reach`): plans should not use the link to it."""
+    """Other nodes reach the suspect `node`, so only the link to it is broken, and placements should avoid that link."""
 
     node: NodeId
 

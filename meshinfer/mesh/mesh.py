@@ -103,7 +103,7 @@ _STATE_TEXTS: Mapping[MemberState, str] = {
 CONNECT_SECONDS = 3.0
 """Timeout for connecting to a peer before a call. It lets one address time out and a second succeed."""
 RETURN_SECONDS = 6.0
-"""For this long after a node returns, a failed dial may have started while the node was still away.
+"""For this long after a lost node returns, a failed dial to it may have begun while it was still unreachable.
 
 The value equals the longest dial timeout.
 """
@@ -113,23 +113,23 @@ HOUSEKEEPING_SECONDS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class MeshSettings:
-    """The agent's settings for this package."""
+    """The agent's settings for discovery, membership and link probes."""
 
     home: Path
     mesh_id: str
-    """Limits discovery to this mesh; not secret."""
+    """The mesh's public identifier, by which discovery tells this mesh's nodes from those of other meshes."""
     seeds: tuple[str, ...] = ()
     """`host:port` of user-supplied peers: dialled until a node answers."""
     discovery: bool = True
-    """Announce and listen by multicast DNS."""
+    """Whether to announce this node and find others by multicast DNS."""
     probe_bytes_per_hour: int = PROBE_BYTES_PER_HOUR
-    """See `Settings.probe_bytes_per_hour`."""
+    """This node's hourly byte budget for link probes, from `Settings.probe_bytes_per_hour`."""
     checks_lan: bool = False
     """Whether to warn if the OS blocks the local network. Simulations disable this, as it uses real sockets."""
     is_asleep: Callable[[], bool] = lambda: False
     """Returns whether this machine is in a dark wake, a brief maintenance wake during sleep.
 
-    The node then announces nothing, and counts as resuming.
+    The node then announces nothing, and treats its knowledge of the mesh as stale.
     """
 
 
@@ -274,7 +274,7 @@ class Mesh:
         return self._roster is not None and self._roster.is_removed(node)
 
     def mesh_ids(self) -> tuple[str, ...]:
-        """The mesh's id, followed by those of its earlier keys; empty without a roster. `changes` reports new ones."""
+        """The public ids of the current and earlier mesh keys; empty for an open mesh. `changes` signals a new key."""
         return self._roster.mesh_ids if self._roster else ()
 
     def warn(self, topic: str, text: str) -> None:
@@ -471,7 +471,7 @@ class Mesh:
             self._topology.input_changed()
 
     def _update_pace(self) -> None:
-        """Publish whether this node is stalled or overloaded, and discard ping losses on links with such a node."""
+        """Publish whether this node is stalled or overloaded, and reset the ping loss of links with such a slow end."""
         self._own_card.update(pace=self._driver.standstills.pace(sleepless_time()))
         for peer in self._transport.peers():
             if self._has_slow_end(peer):
@@ -504,7 +504,7 @@ class Mesh:
                 self._driver.tell(SuspectedOurselves())
         if result in ("new", "changed") and heard.author in self._transport.peers():
             self._note_connected(heard.author)
-        # Pass even an unchanged card to the roster: its author may not have been a member when the card first arrived.
+        # Update the member list even from an unchanged card: its author may have become a member since it arrived.
         if self._roster:
             self._roster.describe(heard.card)
         if result != "refreshed":
@@ -527,7 +527,7 @@ class Mesh:
 
     def _on_hint(self, hint: Hint) -> None:
         if isinstance(hint, AnotherMesh):
-            # The message names strangers' laptops, so use a logger whose arguments are redacted (`node.logs`).
+            # The message names a laptop of another mesh, so use a logger whose arguments are redacted (`node.logs`).
             logging.getLogger(Discovery.__module__).warning("%s", hint.message)
         elif hint.node_id == self._own:
             self._key_copies.claimed(hint.addresses, trio.current_time())
@@ -601,7 +601,7 @@ class Mesh:
         return self._stalls is not None and self._stalls.stalls(node)
 
     def _name_of(self, node: NodeId) -> str:
-        """The name on the card of `node`, or else the one from multicast DNS: no card arrives over a stalled link."""
+        """The name of `node` from its card, or from mDNS if there is no card, as happens when its link stalls."""
         return self._own_card.card.name if node == self._own else self._view.name(node) or self._unreached.name(node)
 
     def _relays_for(self, node: NodeId) -> frozenset[NodeId]:

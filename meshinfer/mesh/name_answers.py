@@ -45,7 +45,7 @@ Raising it prolongs the time for which replies are only unicast after that machi
 """
 _MAX_OWNERS = 16
 _MULTICASTS_PER_SECOND = 30
-"""Queries beyond this rate get unicast replies.
+"""Rate limit of multicast replies to mDNS queries for the mesh's name. Further queries get unicast replies.
 
 Wi-Fi sends multicasts at its lowest rate, so a higher limit lets a flood of queries take more air time.
 """
@@ -153,7 +153,7 @@ class NameAnswers:
 
 
 def has_host_name(message: DNSIncoming, name: str) -> bool:
-    """Whether the sender of a reply or a probe has `name`, with its final dot, as its host name, not as a mesh's name."""
+    """Whether an mDNS reply or probe claims `name` (with final dot) as a machine's host name, not as a mesh's name."""
     return any(
         isinstance(each, DNSAddress)
         and each.name.lower() == name

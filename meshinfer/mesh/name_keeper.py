@@ -33,11 +33,11 @@ from meshinfer.wire.warning_topics import WarningTopic
 log = logging.getLogger(__name__)
 
 RIVALS_SECONDS = 60.0
-"""Interval of the query for other hosts with the name. Raising it delays the warning, and its end."""
+"""Interval of the query for foreign hosts that use the mesh's `.local` name. Raising it makes the warning lag."""
 JOIN_SECONDS = 10.0
 """Delay before rechecking an unknown host that answers the mesh's name, and then warning. It may be a new member."""
 _WITHDRAWAL_SECONDS = 1.0
-"""How long members may still answer a name that was just removed. Raising it delays the error for a name in use."""
+"""How long members may still answer the mesh's former `.local` name. Raising it delays the error for a taken name."""
 
 
 async def keep_answering(mesh: Mesh, own_card: OwnCard, api_host: str, name: Callable[[], MeshName | None]) -> None:
@@ -79,13 +79,13 @@ async def find_holder(host: str, cards: Callable[[], Iterable[NodeCard]]) -> str
 
 
 async def find_rivals(host: str, cards: Callable[[], Iterable[NodeCard]]) -> list[str]:
-    """Query the network for the name `host`, and return an address of each rival (see `rivals_among`)."""
+    """Query the network for the mesh's name `host`, and return an address of each machine that conflicts with it."""
     replies = await ask_for(host)
     return rivals_among(replies, cards())
 
 
 def rivals_among(replies: Iterable[tuple[str, ...]], cards: Iterable[NodeCard]) -> list[str]:
-    """The first address of each reply to a query for the mesh's name that came from a rival. Pure.
+    """The address of each *rival* among the mDNS `replies` to a query for the mesh's name. Pure.
 
     A rival is a machine outside the mesh, or a member whose own host name equals the mesh's name.
     """
@@ -98,7 +98,7 @@ def rivals_among(replies: Iterable[tuple[str, ...]], cards: Iterable[NodeCard]) 
 
 
 def rivals_warning(host: str, rivals: list[str]) -> str:
-    """The warning about `rivals`, short enough for a card; empty if there are none."""
+    """The warning that the machines `rivals` also answer the mesh's name, short enough for a card. Empty if none do."""
     if not rivals:
         return ""
     return (

@@ -18,7 +18,7 @@ from meshinfer.system.network.adapters import network_adapters
 from meshinfer.transport.addresses import Address
 
 REPLY_SECONDS = 0.5
-"""Time to collect replies. Hosts reply within 120 ms, and Wi-Fi may hold a multicast for 300 ms."""
+"""Time to collect replies to an mDNS query. Hosts reply within 120 ms, and Wi-Fi may hold a multicast for 300 ms."""
 MAX_REPLIES = 64
 _PORT = 5353
 _QUERY, _CLASS_IN, _TYPE_A, _TYPE_AAAA = 0, 1, 1, 28

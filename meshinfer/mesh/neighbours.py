@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from meshinfer.base.ids import NodeId
 
 FULL_MESH_NODES = 16
-"""Up to this size all nodes are neighbours: every link is measured, and a planner knows them all."""
+"""Largest mesh that is fully connected, so that every link is measured and known to the planner."""
 NEIGHBOURS = 8
 """Number of neighbours that each node chooses in a mesh larger than `FULL_MESH_NODES`."""
 MAX_WEIGHED = 4096

@@ -42,7 +42,7 @@ A home directory restored from a backup needs one raise. Each network partition 
 
 
 class OwnCard:
-    """This node's current card."""
+    """Holds this node's card, the state that it gossips about itself, and versions every change to it."""
 
     def __init__(self, card: NodeCard, home: Path) -> None:
         """Start a new incarnation from `card`, which describes the node at start-up. Blocks briefly on disk I/O."""

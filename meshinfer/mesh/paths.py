@@ -52,7 +52,7 @@ class _Neighbour:
     not_before: float = 0.0
     is_moving: bool = False
     own_host: str = ""
-    """This node's address on the control connection's path."""
+    """The local IP address of the agent's control connection to this neighbour."""
 
 
 class PathFollower:
@@ -115,7 +115,7 @@ class PathFollower:
         return tuple(link if link.relay else replace(link, interface=interface(link.target)) for link in links)
 
     def connected(self, peer: NodeId) -> None:
-        """Start tracking `peer`, whose first connection has just opened on any path."""
+        """Start tracking the network path to `peer`, which has just connected, possibly not over the best path."""
         self._neighbours[peer] = _Neighbour(not_before=trio.current_time() + COURTESY_SECONDS)
 
     def suspected(self, peer: NodeId) -> None:
@@ -156,7 +156,7 @@ class PathFollower:
         elif now < neighbour.not_before:
             return
         elif self._router.control_relay(peer):
-            # Try to replace the relay with a direct connection here, as the connector backs off to one dial a minute.
+            # Retry a direct connection to the relayed peer here, because the connector backs off to one dial a minute.
             neighbour.not_before = now + MOVE_RETRY_SECONDS
             self._start(peer, partial(self._router.leave, peer, "", lambda: bool(self._router.control_relay(peer))))
         elif chosen and chosen not in {neighbour.reached, own_host_towards(chosen)}:

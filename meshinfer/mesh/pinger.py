@@ -88,20 +88,19 @@ class PingSchedule:
     heard: float
     """When the neighbour last pinged or replied."""
     goes_first: bool
-    """Whether this node pings next after both ends have pinged at the same time.
+    """Whether this node sends the next ping if it and the neighbour, which alternate, have pinged simultaneously.
 
     It is True at exactly one end. Without this tie-breaker, both ends would keep pinging simultaneously.
     """
     sent: float = -float("inf")
-    """When the last ping was sent."""
     unanswered: bool = False
-    """The last ping has no reply yet."""
+    """Whether the last ping to this neighbour is still unanswered."""
     is_ours: bool = False
-    """The neighbour pinged last, so the next ping is ours."""
+    """Whether this node should send the next ping. The two ends alternate, and the neighbour pinged last."""
     has_long_ping: bool = False
-    """A ping with `LONG_DEADLINE_SECONDS` is pending."""
+    """Whether a ping with the long timeout (`LONG_DEADLINE_SECONDS`) is pending. A neighbour has at most one."""
     slowdown: float = 1.0
-    """Factor by which a dormant node lengthens its intervals. It does not apply after an unanswered ping."""
+    """Factor by which a dormant (idle) node lengthens ping intervals. It does not apply after an unanswered ping."""
 
     def due(self) -> float:
         if self.unanswered:
@@ -232,7 +231,7 @@ class Pinger:
             self._peer_added.notify()
 
     def ping_now(self, peer: NodeId) -> None:
-        """Ping `peer` once, out of turn, if it is a neighbour."""
+        """Ping `peer` at once, in addition to its regular pings, if it is a connected neighbour."""
         if peer in self._turns and self._nursery is not None:
             self._nursery.start_soon(self._ping, peer, b"now")
 

@@ -21,16 +21,16 @@ _STALLS = "it runs, but the link to it stalls"
 
 @dataclass(frozen=True, slots=True)
 class MemberReport:
-    """One other node, for display."""
+    """Another node's name and membership state, for display to users."""
 
     node_id: NodeId
     name: str
     """The node's name from its card or from discovery, or empty if it is unknown."""
     state: MemberState
     cause: str
-    """Reason for the state."""
+    """A short text that says why the member is in `state`, such as "connection lost"."""
     since_seconds: float
-    """Time in this state; 0 for nodes that are not neighbours."""
+    """How long the member has been in `state`. 0 for a node that is known only through gossip."""
     is_neighbour: bool
     """Whether this node is, or recently was, connected to the member. Otherwise it is known only through gossip."""
     stalls: bool = False
@@ -45,7 +45,7 @@ class MeshStatistics:
     gossip: GossipStatistics
     prober: PingerStatistics
     link_probes: LinkProberStatistics | None
-    """None if this node cannot probe links."""
+    """Statistics of the latency and bandwidth probes, or None if this node cannot probe links."""
     connector: ConnectorStatistics
 
 

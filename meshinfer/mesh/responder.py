@@ -32,7 +32,7 @@ RESOLVE_MILLISECONDS = 500
 """Timeout of a query for missing records; usually all records of a service arrive in one packet. A service that never
 answers delays the others by this long."""
 _LOOP_SECONDS = 10.0
-"""Time limit for a call in zeroconf's thread, as for zeroconf's own calls."""
+"""Timeout for running a function in zeroconf's event loop thread. zeroconf uses the same for its own calls."""
 _GROUP = ("224.0.0.251", 5353)
 _QUESTION = (
     struct.pack(">6H", 0, 0, 1, 0, 0, 0)  # DNS header: one question, no other records
@@ -61,10 +61,10 @@ class Alias:
     """The mesh's `.local` name, which this node and other members each answer with their own addresses."""
 
     name: str
-    """Such as `team.local`."""
+    """The mDNS host name, such as `team.local`."""
     port: int
     hosts: tuple[str, ...]
-    """The IP addresses to answer with."""
+    """This node's IP addresses that mDNS replies give for the name."""
     interfaces: tuple[str, ...]
     """The IP addresses at which to listen for queries. Android asks over IPv6 first, even for an IPv4 address."""
 
@@ -196,7 +196,7 @@ class Responder:
 
     def close(self) -> None:
         self._closing.set()
-        with suppress(TimeoutError):  # the addresses expire within a second anyway
+        with suppress(TimeoutError):  # a lost goodbye is harmless: the name's records have a TTL of 1 s
             self.drop_alias()
         for family in self._families:
             family.zeroconf.close()

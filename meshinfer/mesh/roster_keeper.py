@@ -1,4 +1,4 @@
-"""Keeps the roster (`wire.roster`) identical on all members, and disconnects every peer that is not in it.
+"""Replicates the roster (members, removed nodes and join codes), and disconnects every peer that is not a member.
 
 A node exchanges rosters with each peer that connects, and with all peers after its own roster changes. A new join code
 is saved before it is used or sent. After a crash, a node therefore has either the old or the new code, and a member can
@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 
 class RosterKeeper:
-    """Maintains this node's copy of the roster, and synchronises it with peers.
+    """Maintains this node's copy of the roster (members, removed nodes, join codes), and synchronises it with peers.
 
     Call `key_of` for the codes of `roster` beforehand, so that the keys are cached. Deriving a key would block the
     event loop.
@@ -71,13 +71,13 @@ class RosterKeeper:
         self._removal = removal if removal and removal.is_from(map(key_of, roster.codes)) else None
         self._changes, self._changing = ChangeSignal(), trio.Lock()
         self._version = 0
-        """Counts the roster changes that must be sent to peers."""
+        """Counts the changes of members, removed nodes and join codes. Each triggers an exchange with every peer."""
         self._exchanged: dict[NodeId, int] = {}
-        """For each peer, the value of `_version` when rosters were last exchanged with it."""
+        """For each peer, this node's change counter (`_version`) when the two last exchanged their member lists."""
         self._confirmed_key_ids: dict[NodeId, str] = {}
         """For each peer, the id of the mesh key that it last showed it has, in a handshake or roster exchange."""
         self._unrelated: set[NodeId] = set()
-        """Members whose roster cannot be merged with ours. They may not connect with an earlier mesh key."""
+        """Members whose join code still differs after synchronising. They may not connect with an earlier mesh key."""
         self._member_ids = frozenset[NodeId]()
         self.removed = frozenset[NodeId]()
         """The nodes that were removed from the mesh, except those that have rejoined (`Roster.returned_ids`)."""
@@ -97,7 +97,7 @@ class RosterKeeper:
 
     @property
     def is_outcast(self) -> bool:
-        """Whether a member has reported that this node was removed."""
+        """Whether another member has reported that this node was removed from the mesh."""
         return self._removal is not None
 
     def is_member(self, node: NodeId) -> bool:
@@ -108,11 +108,11 @@ class RosterKeeper:
 
     @property
     def of_other_protocols(self) -> frozenset[NodeId]:
-        """The members that cannot connect until they or this node are updated."""
+        """The members last seen with another protocol version. They cannot connect until one side is updated."""
         return frozenset(each.node_id for each in self.roster.members if each.protocol != PROTOCOL_VERSION)
 
     def describe(self, card: NodeCard) -> None:
-        """Update a member's entry from its card.
+        """Update a member's name, main node and protocol version in the stored member list from its card.
 
         A card never adds a member, because a peer with a stale roster may forward any card.
         """
@@ -200,7 +200,7 @@ class RosterKeeper:
             self._use(roster)
 
     def _confirm(self, peer: NodeId) -> None:
-        """Record that `peer` has the current key, and wake the tasks that wait for it to catch up."""
+        """Record that `peer` has the current mesh key, and wake the tasks that were waiting for the peer to get it."""
         self._confirmed_key_ids[peer] = self.mesh_id
         if peer in self._keyring.stale:
             self._keyring.stale.pop(peer).set()
@@ -273,7 +273,7 @@ class RosterKeeper:
             await self._transport.disconnect(peer)
 
     def _use(self, roster: Roster) -> None:
-        """Make `roster` the current one. Peers that have proved the current key become members, except removed ones."""
+        """Put `roster` into effect. Peers that have proved the current mesh key become members, unless removed."""
         _note_names(roster)
         self._keyring.change(map(key_of, roster.codes))
         self.removed = frozenset(roster.removed) - roster.member_ids

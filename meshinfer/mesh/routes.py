@@ -80,7 +80,7 @@ class Routes:
     # --- queries --------------------------------------------------------------------------------
 
     def with_route(self, peer: NodeId, offer: ChannelOffer, *, is_exact: bool = False) -> ChannelOffer:
-        """Add a route ticket to a channel offer from `peer`.
+        """Add a `RouteTicket` to the connection details (`offer`) for a data channel to `peer`.
 
         The ticket lets the connecting side fall back to a reverse connection or a relay if a direct dial fails.
         """

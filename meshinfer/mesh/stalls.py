@@ -42,17 +42,17 @@ log = logging.getLogger(__name__)
 _PACKET_BYTES = (1280, 1024, 576)
 """Reduced packet sizes to try, from IPv6's minimum MTU to IPv4's. Each entry adds up to 2 s to a check."""
 _PAUSE_SECONDS = 5.0
-"""Minimum interval between a link's checks. Each costs 18 KB, and on bad Wi-Fi silent peers trigger them often."""
+"""Minimum interval between MTU checks of a link. Each costs 18 KB, and bad Wi-Fi would trigger them often."""
 _RECHECK_SECONDS = 30.0
-"""The interval between checks of a path with a fault. Raising it keeps small packets and warnings for longer."""
+"""Interval between MTU checks of a path that loses large packets. Raising it prolongs small packets and warnings."""
 _TRIES = 3
-"""After this many inconclusive checks in a row, a link is rechecked only when its peer reconnects or falls silent."""
+"""After this many inconclusive MTU checks in a row, the next waits until the peer reconnects or falls silent."""
 _SILENT_ENDS, _SERIES_SECONDS = 3, 45.0
 """A link counts as stalling if this many connections stop replying and close, each within this time of the last."""
 _MAX_LINKS = 256
 
 _Verdict = int | Literal["stalls"] | None
-"""The packet size to use, where 0 is the full size. None if nothing was learnt."""
+"""Result of an MTU check: the packet size to use (0 for full size), "stalls" if none passes, None if inconclusive."""
 
 
 async def _judge(passes: Callable[[int], Awaitable[bool | None]]) -> _Verdict:
@@ -71,7 +71,7 @@ class _Link:
     host: str
     """The peer's address on its latest direct connection."""
     wake: ChangeSignal | None = None
-    """Asks the link's task for another check. None while there is no task."""
+    """Signals the task that monitors this link to run another MTU check. None while no such task runs."""
     echoes_stall: bool = False
     silent_ends: int = 0
     series_until: float = -math.inf
@@ -108,7 +108,7 @@ class StallWatch(TaskHost):
         return peer in self._links and self._links[peer].stalls(trio.current_time())
 
     def check(self, peer: NodeId) -> None:
-        """Check the path to `peer` soon, because it has connected or is silent."""
+        """Schedule a test of whether large packets reach `peer`, which has just connected or stopped replying."""
         host = self._transport.peer_host(peer)
         if not self._nursery or not host or is_own_address(host):
             return
@@ -134,7 +134,7 @@ class StallWatch(TaskHost):
             self._links.pop(node, None)
 
     def update_warnings(self) -> None:
-        """Put the present faults on the card, one of each kind, and log new ones."""
+        """Publish on this node's card one warning for stalling links and one for reduced packet sizes. Log new ones."""
         texts = dict.fromkeys(self._warnings, "")
         for peer, link in sorted(self._links.items()):
             if link.stalls(trio.current_time()):
@@ -174,7 +174,7 @@ class StallWatch(TaskHost):
         link.wake = None
 
     async def _check(self, peer: NodeId, link: _Link) -> _Verdict:
-        # Dial only the host on which the peer has proved itself, because anybody can announce addresses.
+        # Dial only the host at which a handshake authenticated the peer, because anybody can announce addresses.
         host = link.host
         places = map(parse_address, self._addresses(peer))
         port = next((port for each, port in places if each.partition("%")[0] == host.partition("%")[0]), 0)

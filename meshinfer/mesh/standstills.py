@@ -22,15 +22,15 @@ from meshinfer.topology.card import Pace
 from meshinfer.wire.dropouts import DropoutCause
 
 _STALL_SECONDS = 0.5
-"""The shortest stall that counts. Shorter ones occur on any busy laptop, and cost no ping."""
+"""Shortest event-loop stall that counts towards an overload. Shorter ones are common, and cause no ping loss."""
 _FROZEN_SECONDS = 1.0
 """Shortest stall that can get this node declared dead. That takes 1.5 s, but a stall is measured up to 0.25 s short."""
 _ASLEEP_SECONDS = 30.0
-"""A longer stall counts as sleep, because the clock of Windows does not reveal a suspend."""
+"""An event-loop stall of at least this length counts as system sleep, which the clock of Windows does not reveal."""
 _OVERLOAD_STALLS, _OVERLOAD_SECONDS = 5, 60.0
-"""This many stalls within this time are an overload."""
+"""This node counts as overloaded if its event loop stalls this many times within this many seconds."""
 _HOLD_SECONDS = 30.0
-"""How long an overload lasts after its last sign. It covers three polls of the CPU load."""
+"""How long this node still counts as overloaded after the last evidence. It covers three polls of the CPU load."""
 _SETTLE_SECONDS = 8.0
 """How long after a stall's end lost pings and outages are still attributed to it. A ping waits up to 6 s."""
 _KEPT = 1024
@@ -50,7 +50,7 @@ class _Span(NamedTuple):
 
 
 class Standstills:
-    """The stalls and overloads of one run of an agent. Pure: all times are those of `sleepless_time`."""
+    """Records when this agent was asleep, stalled or overloaded. Pure: callers pass times from `sleepless_time`."""
 
     def __init__(self) -> None:
         self.started_at = 0.0

@@ -114,11 +114,11 @@ class View:
     # --- writing --------------------------------------------------------------------------------
 
     def set_own(self, own: Heard) -> None:
-        """Replace this node's own announcement. Only this node's gossip calls this."""
+        """Replace this node's own announcement. Only `Gossip.publish` calls this."""
         self._own = own
 
     def merge(self, heard: Heard, now: float) -> MergeResult:
-        """Add a validated announcement."""
+        """Store a validated announcement if it is its author's newest, and return the outcome."""
         author = heard.author
         if author == self._own.author:
             return "outbid" if heard.card.order > self._own.card.order else "stale"
@@ -202,7 +202,7 @@ class View:
         return tuple(listed)[: self._bounds.max_nodes]
 
     def digests(self) -> tuple[bytes, ...]:
-        """One digest per slice of the view, over its nodes' card versions.
+        """Digest the held card versions for anti-entropy, with one digest per hash bucket of node ids.
 
         Views with equal versions have equal digests.
         """

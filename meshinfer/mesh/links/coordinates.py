@@ -35,7 +35,7 @@ ERROR_STEP = 0.25
 """Weight of one measurement in the error estimate. Vivaldi's c_e; 0.25 is the best value in the paper and serf's
 default."""
 FORCE_STEP = 0.25
-"""Share of the spring's displacement applied per measurement.
+"""Fraction of the gap between measured and predicted RTT by which one sample moves the network coordinate.
 
 This is Vivaldi's c_c, with the value of the paper and serf.
 """
@@ -60,7 +60,7 @@ def at_origin() -> Coordinate:
 
 
 class Coordinates:
-    """This node's current coordinate."""
+    """Computes this node's Vivaldi network coordinate from the round-trip times to its neighbours."""
 
     def __init__(self, rng: random.Random) -> None:
         """`rng` draws the direction in which two nodes at the same position move apart."""
@@ -69,9 +69,9 @@ class Coordinates:
         self._announced = self._own
         self._recent: dict[NodeId, deque[float]] = {}
         self._recent_errors: deque[float] = deque(maxlen=ADJUSTMENT_WINDOW)
-        """Recent errors of the model: measured minus predicted round trip."""
+        """Recent prediction errors of the network coordinate: measured minus predicted round-trip time."""
         self._typical_seconds = 0.0
-        """Smoothed round trip over all measured peers; the scale for `MOVED_SHARE`."""
+        """Smoothed RTT over all peers. The coordinate is republished after it moves by `MOVED_SHARE` of this time."""
 
     @property
     def own(self) -> Coordinate:
@@ -161,7 +161,7 @@ def _is_plausible(place: Coordinate) -> bool:
 
 
 FROM_NODES = 12
-"""Mesh size from which the coordinate is published. It is withdrawn below half this size.
+"""Mesh size from which a node publishes its network coordinate on its card. It is withdrawn below half this size.
 
 Publishing starts a little before coordinates are needed, so that they have converged by then.
 """

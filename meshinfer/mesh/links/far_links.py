@@ -33,7 +33,7 @@ MAX_WANTED = 16
 """Maximum extra nodes to connect to at planners' requests, beyond the usual dozen connections in a large mesh."""
 WANTED_APART_SECONDS = 30.0
 CONNECT_SECONDS = 1.0
-"""Time allowed for connecting to a link's source node before the request to measure is retried."""
+"""Time allowed for connecting to a node before asking it a second time to measure its links."""
 
 
 class FarLinks(TaskHost):
@@ -63,7 +63,7 @@ class FarLinks(TaskHost):
         transport.serve(LINKS_WANTED, self._on_wanted)
 
     def want(self, pairs: Iterable[tuple[NodeId, NodeId]]) -> None:
-        """Request measurements of the links between these node `pairs`, unless they are already known."""
+        """Request measurements of the links between these node `pairs`, except for links that are already announced."""
         known, now = self._topology().link_between, trio.current_time()
         by_source: dict[NodeId, set[NodeId]] = {}
         for one, other in pairs:

@@ -23,19 +23,19 @@ from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.system.network.wifi import wifi_towards
 
 _FILLER_SECONDS = 0.04
-"""The interval between datagrams.
+"""The interval between the empty UDP datagrams that keep the Wi-Fi radio out of power saving.
 
 Linux lets the radio doze after 100 ms without traffic. With a longer interval, an event loop that is 50 ms late could
 cause such a gap.
 """
 DISCARD_PORT = 9
 _POLL_SECONDS = 0.25
-"""The interval at which the work in progress is polled. Runners report their sessions this often."""
+"""Polling interval for the set of peers that need Wi-Fi keep-alives. Runners report their sessions equally often."""
 _ROUTE_SECONDS = 30.0
 """How long the adapter towards a host is remembered. Listing the adapters blocks for up to tens of milliseconds."""
 
 Partners = Callable[[], Iterable[Sequence[NodeId]]]
-"""For each piece of work in progress, the other nodes that it exchanges frames with, starting with the next stage."""
+"""Returns, for each job running on this node, the nodes that it exchanges activations with, next stage first."""
 
 
 async def keep_wifi_awake(
@@ -51,7 +51,7 @@ async def keep_wifi_awake(
         partners: returns, for each running job, the nodes that it exchanges frames with.
         next_hop: returns the host to which this node sends a partner's frames, or None if there is none.
         is_wifi: returns whether packets to a host leave by Wi-Fi.
-        port: the port to which filler goes.
+        port: the destination port of the keep-alive datagrams.
     """
     is_wireless, routes_until = cache(is_wifi), 0.0
 

@@ -32,10 +32,10 @@ REFERENCE_BYTES = 256 * 1024
 SWITCH_SHARE = 0.8
 """A link switches to a path whose transfer time is below this fraction of the current path's."""
 RETURN_SHARE = 0.5
-"""Replaces `SWITCH_SHARE` as the threshold for switching back to a recently left path.
+"""A link returns to a path that it recently left only if the transfer time is below this fraction of the current one.
 
-It is stricter to prevent flapping: a link's own traffic makes the path in use look slower than an equally good idle
-path.
+This is stricter than `SWITCH_SHARE` to prevent flapping: a link's own traffic makes the path in use look slower than an
+equally good idle path.
 """
 RTT_NOISE_SECONDS = 1e-3
 """Round trips that differ by less than this count as equal, since a busy machine can cause the difference."""
@@ -83,7 +83,6 @@ class Figure:
 
     @property
     def samples(self) -> int:
-        """Number of samples in the estimate."""
         return len(self._samples)
 
     @property
@@ -99,7 +98,7 @@ def _disagree(one: float, other: float) -> bool:
 
 @dataclass
 class Path:
-    """The measurements of one pair of addresses."""
+    """The measured latency and bandwidth of one network path: a pair of IP addresses between this node and a peer."""
 
     rtt: Figure = field(default_factory=Figure)
     message: Figure = field(default_factory=Figure)
@@ -111,7 +110,7 @@ class Path:
     bulk_at: float | None = None
     """When the bandwidth was last measured, by a probe burst or from activation frames. None if never."""
     failures: int = 0
-    """Consecutive failed probes."""
+    """Number of consecutive probes of this path that failed."""
     doubts: int = 0
     """Number of consecutive bandwidth measurements that disagreed with earlier samples.
 
@@ -164,7 +163,7 @@ def is_far_shorter(rtt_seconds: float, other_seconds: float) -> bool:
 
 
 def best_path(paths: Mapping[str, Path], present: str | None, just_left: Collection[str] = ()) -> str | None:
-    """The host of the path to use: `present` unless another path is clearly better; None if no path works.
+    """The peer address to use: the `present` one unless another path is clearly better. None if no path works.
 
     Paths with a known bandwidth are preferred; any other path is considered only if it has at least two RTT samples and
     a far shorter RTT.

@@ -62,7 +62,7 @@ MAX_HOSTS = 32
 
 
 class ProbeOffers:
-    """Answers probe requests."""
+    """Answers peers' requests to probe a link, by offering a channel and a byte allowance for measuring bandwidth."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class ProbeOffers:
         transport.serve(LINK_PROBE, self._on_probe)
 
     def settle(self, now: float) -> None:
-        """Update the budget: count what other nodes have used, and release expired allowances."""
+        """Charge the bytes of peers' probes to this node's hourly probe budget, and release expired reservations."""
         self._budget.settle(0, self._channels.take_served_bytes(), now)
         for _, allowed_bytes in (entry for entry in self._allowances if entry[0] <= now):
             self._budget.settle(allowed_bytes, 0, now)
@@ -107,9 +107,9 @@ class ProbeOffers:
         return encode(LinkProbeOffer(offer, bulk_bytes))
 
     def _may_allow_bursts(self, now: float, *, decides_path: bool) -> bool:
-        """Whether a peer may run a bandwidth burst: no other probe is running, and this node's runners are idle.
+        """Whether a peer may run a bandwidth probe: no other probe is running, and this node's runners are idle.
 
-        A burst that is needed to choose a path (`decides_path`) is allowed even while runners are active.
+        A probe that is needed to choose a network path (`decides_path`) is allowed even while runners are active.
         """
         allowed_recently = any(until - now > RESERVED_SECONDS - LENT_APART_SECONDS for until, _ in self._allowances)
         return (

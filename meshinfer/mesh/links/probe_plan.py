@@ -52,14 +52,14 @@ A failing probe blocks a thread for up to 2 s.
 BURSTS_SECONDS = 600.0
 """Interval between bandwidth probes on the path in use. A measurement from activation frames restarts it."""
 EARLY_BURSTS_SECONDS = {1: 20.0, 2: 60.0}
-"""Shorter intervals after the first and second bandwidth burst.
+"""Shorter intervals after a path's first and second bandwidth probe, by number of samples so far.
 
-These bursts run while agents start and the machines are busy: they have shown 10 Mbit/s on links of 40. Such a figure
-would otherwise stand for ten minutes.
+The first probes run while agents start and the machines are busy: they have shown 10 Mbit/s on links of 40. Such a
+figure would otherwise stand for ten minutes.
 """
 OTHERS_BURSTS_SECONDS = 3600.0
 DOUBT_SECONDS = 10.0
-"""Delay of the next sample after one that disagrees with the others; doubled while the samples still disagree."""
+"""Delay before probing a path again after an outlying sample. It doubles while the samples keep disagreeing."""
 MAX_PATHS = 4
 """Maximum number of paths measured per link.
 
@@ -71,7 +71,7 @@ Kind = Literal["round trips", "bursts"]
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One probe to run."""
+    """A link probe to run: the peer's address, and whether to measure latency or bandwidth."""
 
     host: str
     kind: Kind
@@ -92,7 +92,7 @@ def candidate_hosts(addresses: Iterable[str], connected_host: str | None, own_ad
 
 
 def is_idle(card: NodeCard) -> bool:
-    """True if no runner of the node is active, so that a burst neither disturbs one nor is distorted by it."""
+    """Whether all runners of the node are idle, so that a bandwidth probe and inference cannot disturb each other."""
     return all(seat.sessions == 0 and seat.state != "linking" and not seat.loads for seat in card.seats)
 
 
@@ -190,6 +190,6 @@ class ProbeBudget:
             self._spent.append((now, used_bytes))
 
     def spent(self, now: float) -> int:
-        """Bytes used in the last hour."""
+        """Bytes spent on link probes in the last hour."""
         self.available(now)
         return self._total

@@ -59,18 +59,18 @@ LOOK_SECONDS = 1.0
 JOBS_AT_ONCE = 4
 """Maximum parallel round-trip probes, each on a different link. A bandwidth burst runs alone."""
 _DORMANT_SECONDS = 360.0
-"""Replaces `LOOK_SECONDS` on a dormant node, whose probes would otherwise cost more than its pings."""
+"""Polling interval for due link probes on a dormant (idle) node, where probes would otherwise cost more than pings."""
 _WAKE_SECONDS = 5.0
-"""Delay of overdue probes after dormancy ends. By then the cards show busy runners, which probes must not disturb."""
+"""Link probes wait this long after an idle node wakes, so that cards show which runners are too busy to disturb."""
 CALL_SECONDS = 3.0
 LEAST_BULK_BYTES = 256 * KIB
 """Minimum size of a bandwidth probe, both directions together. Less would be too short even on a slow link."""
 REFUSED_SECONDS = 5.0
 """Delay before retrying a probe that the peer declined because another probe or its runners were active."""
 REFRESH_SHARE = 0.25
-"""Share of the budget that is reserved for links without any measurement."""
+"""Fraction of the hourly byte budget for probes that is reserved for links whose bandwidth was never measured."""
 FALLBACK_SECONDS = 15.0
-"""If the lower-id end of a link has reported no path within this time, the other end starts probing."""
+"""The node with the lower id probes a link. If it reports no path within this time, the other node starts probing."""
 ARRIVALS_APART_SECONDS = 5.0
 """Minimum interval between reports to a peer of the bandwidth measured on its activation frames."""
 FAILOVER_SECONDS = 10.0
@@ -84,7 +84,7 @@ The pause protects the failover: seats appear idle while their sessions are resu
 class LinkProberStatistics:
     links: int
     measured: int
-    """Number of links whose round trip has been measured over a channel."""
+    """Number of links whose round-trip time has been measured by a link probe, and not only by pings."""
     probes: int
     probes_failed: int
     spent_bytes: int
@@ -145,7 +145,6 @@ class LinkProber:
         transport.serve(LINK_REPORT, self._on_report)
 
     async def run(self) -> None:
-        """Probe until cancelled."""
         with self._channels.listening():
             async with trio.open_nursery() as nursery:
                 self._nursery, ends = nursery, self._probe_ends.watch()
@@ -203,7 +202,7 @@ class LinkProber:
     # --- scheduling -----------------------------------------------------------------------------
 
     def _update(self, nursery: trio.Nursery, now: float) -> None:
-        """Update the state for the current members and start the probes that are due."""
+        """Add and drop link states to match the current neighbours, and start the link probes that are due."""
         self._offers.settle(now)
         members = set(self._members())
         gone = self._states.keys() - members
@@ -248,7 +247,7 @@ class LinkProber:
         return state
 
     def _is_own(self, host: str) -> bool:
-        """Whether `host` is on this machine, where all paths are the same."""
+        """Whether `host` is an address of this machine, in which case all network paths to it are equally fast."""
         return host.startswith("127.") or any(each.startswith(f"{host}:") for each in self._own_card.card.addresses)
 
     def _decides(self, peer: NodeId, state: LinkState, now: float) -> bool:
@@ -356,8 +355,8 @@ class LinkProber:
             state.not_before = trio.current_time() + REFUSED_SECONDS * self._rng.uniform(0.5, 1.5)
             return None
         offer = replace(granted.offer, hosts=(job.host,))
-        # Only the first candidate path may fall back to an indirect route. Otherwise every unreachable path would end
-        # up measuring that same route.
+        # Only the probe of the first candidate address may fall back to a relay or a reverse connection. Otherwise the
+        # probes of all unreachable addresses would measure that same fallback route.
         if self._routes:
             offer = self._routes.with_route(peer, offer, is_exact=job.host != next(iter(state.paths), None))
         try:

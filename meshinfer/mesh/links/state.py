@@ -21,16 +21,16 @@ from meshinfer.topology.link import Link, off_the_wire
 from meshinfer.wire.messages import LinkReport
 
 STEADY_SHARE = 0.2
-"""Relative change of an estimate that updates the announced figure."""
+"""A link's gossiped latency or bandwidth is updated only when its estimate has changed by more than this fraction."""
 HOLD_SECONDS = 5.0
-"""A path that was lost while in use is not tried for this long.
+"""Hold-down time: a network path that failed while in use is not tried again for this long.
 
 The time doubles with each loss, so that a loose cable is soon avoided.
 """
 MAX_HOLD_SECONDS = 300.0
 _HOLDS = Backoff(HOLD_SECONDS, MAX_HOLD_SECONDS)
 MEMORY_SECONDS = 600.0
-"""How long a path's loss, or a switch away from it, is remembered."""
+"""How long a link remembers that a network path failed or was switched away from, in order to prevent flapping."""
 
 LinkChange = Literal["none", "drift", "first"]
 """How a link's announced measurements changed.
@@ -62,22 +62,22 @@ class AnnouncedFigures:
 
 @dataclass
 class LinkState:
-    """State of the link to one neighbour."""
+    """This node's measurements of the network paths to one neighbour, and the choice among those paths."""
 
     since: float
     inputs: LinkInputs = field(default_factory=LinkInputs)
     paths: dict[str, Path] = field(default_factory=dict[str, Path])
     """The paths that this end measures, by the peer's host. The path that the peer has chosen is in `reported`."""
     chosen: str | None = None
-    """The path in use, a key of `paths`; None if this end does not decide or no path works."""
+    """The peer's host on the path that this node chose. None if the peer chooses the path, or if no path works."""
     reported: Path = field(default_factory=Path)
-    """The path that the peer has chosen, as reported by it."""
+    """The measurements that the peer has reported for the network path that it chose for this link."""
     reported_host: str | None = None
     """The peer's host on the path that the peer has chosen. None unless the peer's card confirms it."""
     reported_at: float | None = None
     announced: AnnouncedFigures = field(default_factory=AnnouncedFigures)
     busy: bool = False
-    """A probe is in progress."""
+    """Whether a probe of this link is in progress."""
     not_before: float = 0.0
     """Earliest time of the next probe."""
     arrival_reported_at: float = float("-inf")
@@ -87,7 +87,7 @@ class LinkState:
     """The member that relayed this link while it was measured, or None for a direct link."""
     _connected_host: str | None = None
     _losses: dict[str, tuple[float, int]] = field(default_factory=dict[str, tuple[float, int]])
-    """For each host, the time of its path's last loss, and the number of recent losses before that one.
+    """For each host of the peer: when the path to it last failed, and how many recent failures preceded that.
 
     This is stored apart from `paths`, because unplugging a cable removes the host from `paths`.
     """
@@ -167,7 +167,7 @@ class LinkState:
             self.reported.add_bandwidth(report.bandwidth_bytes_per_second, 0.0, now)
 
     def update_announced(self, now: float, *, has_overloaded_end: bool = False) -> LinkChange:
-        """Update the announced figures from the estimates. An overloaded node never makes a link count as degraded."""
+        """Refresh the link measurements to gossip. Slowness caused by an overloaded node is not degradation."""
         path, before = self.current, self.announced
         self._health.update(*((0.0, 0.0) if has_overloaded_end else (path.rtt.value, path.bandwidth_out.value)), now)
         self.announced = AnnouncedFigures(

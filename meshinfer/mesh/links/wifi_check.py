@@ -39,24 +39,24 @@ _MOST_LINKS = 8
 """The maximum number of links in one check. With more, the pings would delay each other."""
 _DENSE_GAP_SECONDS = 0.015
 _DENSE_SECONDS, _LONG_DENSE_SECONDS = 4.0, 12.0
-"""The duration of the dense series, and its longer duration if a pause was seen.
+"""Duration of the rapid pings that detect periodic pauses of a Wi-Fi link, and their duration once a pause is seen.
 
 The series must span four periods, so it detects periods of up to 3 s.
 """
 _SILENCE_SECONDS = 0.2
-"""The silence before a ping of the sparse series, which must be long enough for a radio to doze.
+"""The idle time before each ping that tests for Wi-Fi power saving. It must be long enough for a radio to doze.
 
 Linux dozes after 100 ms, counted from a delayed acknowledgement that TCP may send 40 ms after a message.
 """
 _BEACON_SECONDS = 0.1024
 _ROUNDS, _MOST_ROUNDS = 8, 24
-"""Minimum and maximum number of pings per link in the sparse series.
+"""Minimum and maximum number of pings per link in the test for Wi-Fi power saving (dozing).
 
-The series continues past the minimum while some frames were late, but too few to prove dozing. That can take many
-pings, because the mesh's regular pings keep the radio awake during about half of the silences.
+The test continues past the minimum while some frames were late, but too few to prove dozing. That can take many pings,
+because the mesh's regular pings keep the radio awake during about half of the silences.
 """
 _GOLDEN = 0.618
-"""Each round lengthens the silence by this share of a beacon interval, modulo one interval.
+"""The idle time before each power-saving test ping grows by this fraction of a beacon interval, modulo one interval.
 
 The pings thus sample all phases of the beacon cycle evenly.
 """
@@ -71,13 +71,13 @@ _RECENT_SECONDS = 0.05
 
 
 class _LoopWatch:
-    """Notices when this process's event loop is late. It runs only while a check uses it."""
+    """Measures the lag of this process's event loop. It runs only during a Wi-Fi check."""
 
     def __init__(self) -> None:
         self._until = -math.inf
         self._due = math.inf
         self._stalls: deque[tuple[float, float]] = deque(maxlen=64)
-        """The end and the length of each recent stall."""
+        """The (end time, duration) of each recent stall of the event loop."""
         self._calls = ChangeSignal()
 
     async def run(self) -> None:
@@ -90,7 +90,7 @@ class _LoopWatch:
             self._due = math.inf
 
     def recent_seconds(self) -> float:
-        """The event loop's current and recent lag. A call also keeps the watch running for the next ping."""
+        """Return the event loop's current and recent lag, and keep measuring it for the duration of the next ping."""
         now = trio.current_time()
         self._until = now + _CALL_SECONDS
         self._calls.notify()
@@ -101,9 +101,9 @@ class _LoopWatch:
 class _Sample:
     ended_at: float
     out_seconds: float
-    """The request's delay plus the offset of the peer's clock."""
+    """The ping's one-way delay to the peer, plus the offset of the peer's clock from this node's."""
     back_seconds: float
-    """The reply's delay minus that offset."""
+    """The reply's one-way delay from the peer, minus the offset of the peer's clock from this node's."""
 
 
 @dataclass(slots=True)
@@ -162,7 +162,7 @@ class WifiCheck:
         self._transport, self._topology, self._adapter_towards = transport, topology, adapter_towards
         self._watch, self._one_check = _LoopWatch(), trio.Lock()
         self._adapters: dict[str, str] = {}
-        """The adapter towards each host. A peer's host changes when its link moves between Wi-Fi and a cable."""
+        """Cached Wi-Fi adapter by peer host. A peer's host changes when its link moves between Wi-Fi and a cable."""
         self._adapters_until = -math.inf
         transport.serve(TIMED_PING, self._on_ping)
 
@@ -185,7 +185,7 @@ class WifiCheck:
         ]
 
     def _is_quiet(self) -> bool:
-        """Whether no request or transfer runs. Their frames keep radios awake, and delay the pings periodically."""
+        """Whether no node runs a request or transfer, whose traffic would keep radios awake and mimic link pauses."""
         return all(is_idle(card) and not card.transfers for card in self._topology().nodes)
 
     async def _wifi_links(self) -> list[_Link]:
@@ -215,7 +215,7 @@ class WifiCheck:
         link.has_failed |= len(link.dense) < _ROUNDS
 
     async def _sparse_series(self, links: Sequence[_Link]) -> bool:
-        """Ping each link after silences that let its radios doze. Returns whether the mesh is still idle afterwards."""
+        """Ping each link after silences that let its radios doze. Returns whether the mesh is still idle."""
         for number in range(_MOST_ROUNDS):
             links = [each for each in links if not each.has_failed]
             if not any(len(each.sparse) < _ROUNDS or each.is_in_doubt() for each in links):

@@ -20,9 +20,9 @@ LATE_SECONDS = 0.02
 A dozing radio delays a frame by 0 to 102 ms (one beacon interval), so a higher threshold misses more of those delays.
 """
 _LEAST_LATE_SHARE = 0.02
-"""The share of late frames that any link may have, even if a short series has shown none."""
+"""Minimum assumed fraction of frames that Wi-Fi delays by chance, even if a short series of pings showed none."""
 _PAUSE_SECONDS = 0.03
-"""The least extra delay that counts as a pause. AirDrop's pauses last 50 to 100 ms."""
+"""The least extra delay of a ping that counts as a pause of the Wi-Fi link. AirDrop's pauses last 50 to 100 ms."""
 _SHORTEST_PERIOD_SECONDS = 0.2
 _LEAST_PAUSES = 4
 _TOLERANCE_SECONDS = 0.02
@@ -30,12 +30,12 @@ _TOLERANCE_SECONDS = 0.02
 _LEAST_BEATS_SHARE = 0.7
 """The fraction of the predicted times (beats) at which a pause must occur for the pauses to count as periodic."""
 _MOST_PAUSES = 120
-"""Only the longest pauses are searched, which bounds the time of a search to tens of milliseconds."""
+"""Only this many of a link's longest pauses are searched for a period, which limits a search to tens of ms."""
 
 
 @dataclass(frozen=True, slots=True)
 class RoundTrip:
-    """One ping of a dense series, in which no radio has time to doze."""
+    """One round trip from a series of pings sent so rapidly that no Wi-Fi radio can enter power saving."""
 
     ended_at: float
     seconds: float
@@ -67,7 +67,7 @@ def pauses_in(dense: Sequence[RoundTrip]) -> list[RoundTrip]:
 
 
 def periodic_pauses(dense: Sequence[RoundTrip]) -> LinkPauses | None:
-    """The pauses that recur with a fixed period throughout the series, if there are any."""
+    """The length and period of link pauses that recur regularly throughout the pings `dense`, or None."""
     pauses = sorted(pauses_in(dense), key=lambda each: each.seconds)[-_MOST_PAUSES:]
     if len(pauses) < _LEAST_PAUSES:
         return None
