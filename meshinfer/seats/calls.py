@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 SILENCE = (PeerLost, DeadlineExceeded)
 """Errors which mean that the node did not answer."""
 _ORDERED_SECONDS = 0.5
-"""Time limit for leasing seats one after another.
+"""Time limit for leasing a placement's seats one node at a time, which prevents deadlock between planners.
 
 The remaining nodes are then asked in parallel. With a higher limit, the first lease could expire before it is
 committed.
@@ -48,13 +48,13 @@ class Tried:
     """The result of an attempt to lease or commit all seats of a candidate plan."""
 
     why: str
-    """Why the attempt failed; empty if it succeeded."""
+    """Why leasing or committing the placement failed; empty if it succeeded."""
     epoch: int
     """The epoch that was tried last, or a newer one that a seat has seen."""
     silent: frozenset[NodeId] = frozenset()
-    """Nodes that did not answer."""
+    """The nodes that did not reply to the lease or commit call."""
     is_committed: bool = False
-    """Whether commits were sent. If so, the older epoch's seats have ended, even if the view still shows them."""
+    """Whether commits were sent. If so, the older epoch's seats have ended, even if gossip still shows them."""
     deletion: Deletion | None = None
     """A deletion of the instance that a node reported. It happened after this attempt began, and voids the attempt."""
     is_stale: bool = False
@@ -66,7 +66,7 @@ class Tried:
 
 
 class SeatCalls:
-    """Calls the nodes of seats. Calls to this node's own seats do not use the network."""
+    """Sends lease, commit, release and delete calls to a placement's nodes. Calls to this node bypass the network."""
 
     def __init__(self, this_node: ThisNode, seats: SeatService) -> None:
         self._this_node = this_node
@@ -151,7 +151,7 @@ class SeatCalls:
         return freed, dict(sorted(failures.items()))
 
     async def _call_seat(self, node: NodeId, method: str, message: Lease | SeatRef | Deletion, answer: type[A]) -> A:
-        """Call `node`, or this node's own seats directly."""
+        """Send `message` to the seat service of `node`: over the network, or by a direct call if it is this node."""
         if node == self._this_node.node_id:
             local: object
             if isinstance(message, Lease):

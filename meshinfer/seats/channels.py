@@ -35,9 +35,9 @@ from meshinfer.wire.runner_control import DialChannel, ExpectChannel
 log = logging.getLogger(__name__)
 
 TOKEN_LAPSE_SECONDS = 10.0
-"""How long the token of an offer is valid: enough for one dial and one TLS handshake on a slow link."""
+"""Lifetime of the one-time token for dialling a runner: enough for one dial and TLS handshake on a slow link."""
 LISTEN_WAIT_SECONDS = 2.0
-"""How long an offer waits for the runner to listen (its imports take 1 to 2 s) before it is refused."""
+"""How long a request to open a channel waits for the runner to listen, before a refusal. Its imports take 1 to 2 s."""
 MOST_HOSTS = 32
 """Maximum number of addresses in `ChannelOffer.hosts`."""
 
@@ -125,7 +125,7 @@ class SeatChannels:
             key.instance_id, key.epoch, key.seat_index, target, role, runner.listening.certificate_der
         )
         peer = placement.seats[target].node_id
-        # Cancelled when the runner ends. The ledger fails a seat whose channels are not open in time.
+        # No retry limit is needed: the seat fails if its channels open too late, which cancels this task.
         for pause in Backoff(0.1, 1.0).delays():
             try:
                 offer = await self.ask(peer, request)
@@ -143,6 +143,6 @@ class SeatChannels:
 
 
 def _hosts(first: str | None, others: Iterable[str]) -> tuple[str, ...]:
-    """The hosts of an offer, in the order in which they are to be dialled; at most `MOST_HOSTS`."""
+    """The addresses at which to dial a runner, `first` in front, without duplicates and at most `MOST_HOSTS`."""
     in_order = (first, *others) if first else others
     return tuple(dict.fromkeys(in_order))[:MOST_HOSTS]

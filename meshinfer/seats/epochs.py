@@ -23,9 +23,9 @@ from meshinfer.seats.held_seat import SeatKey
 from meshinfer.wire.messages import Deletion
 
 REMEMBERED_EPOCHS = 1024
-"""Number of instances that are remembered; each takes about 200 bytes."""
+"""Maximum number of instances whose highest epoch this node remembers. Each takes about 200 bytes."""
 DELETED_SECONDS = 15.0
-"""How long a deletion stays in force after it was last reported or caused a refusal.
+"""How long a deleted instance's older placement attempts are refused, counted from the last deletion or refusal.
 
 It exceeds the 10 s between two repairs of an instance. Raising it delays the use of an instance that other nodes have
 since reloaded.
@@ -69,18 +69,18 @@ class _History:
     deleted_until: float = 0.0
     """When the deletion expires and stops blocking placement attempts from older epochs."""
     is_automatic: bool = False
-    """Whether the latest deletion was automatic."""
+    """Whether the instance was last unloaded for being idle, rather than by a user."""
 
 
 class EpochBook:
-    """The epochs of all instances, as far as this node knows them."""
+    """Records each instance's highest known epoch and its latest deletion, so that stale leases can be refused."""
 
     def __init__(self) -> None:
         self._histories: OrderedDict[InstanceId, _History] = OrderedDict()
         """The epoch history of each instance, ordered by last change so that the oldest can be dropped."""
 
     def saw(self, instance_id: InstanceId, epoch: int) -> None:
-        """Record that this epoch is used up."""
+        """Record that the instance has used `epoch`, so that its next placement needs a higher one."""
         self._remember(instance_id, epoch)
 
     def delete(self, instance_id: InstanceId, epoch: int, now: float, is_automatic: bool = False) -> int:
@@ -101,7 +101,7 @@ class EpochBook:
         return history is not None and begun_epoch <= history.deleted and now < history.deleted_until
 
     def was_automatic(self, instance_id: InstanceId) -> bool:
-        """Whether the instance's latest deletion was automatic."""
+        """Whether the instance was last unloaded for being idle, rather than by a user."""
         history = self._histories.get(instance_id)
         return history is not None and history.is_automatic
 

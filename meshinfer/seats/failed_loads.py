@@ -49,7 +49,7 @@ class LoadAttempt:
     placement: Placement
     seat: Seat
     machine: Hashable
-    """The state of the files and of the device."""
+    """A fingerprint of the model's files, the engine's build and the accelerator at the time of the load."""
 
     @property
     def setup(self) -> Hashable:
@@ -73,7 +73,7 @@ class LoadAttempt:
 
 @dataclass(frozen=True, slots=True)
 class FailedLoad:
-    """A load with its error."""
+    """The record of a seat's load that failed: its inputs, its error, and how long it blocks a retry."""
 
     attempt: LoadAttempt
     code: str
@@ -83,7 +83,7 @@ class FailedLoad:
 
 
 class FailedLoads:
-    """The failed loads of one run of an agent. Pure."""
+    """Remembers the loads that failed since this agent started, so that hopeless ones are not retried. Pure."""
 
     def __init__(self) -> None:
         self._failures = deque[FailedLoad](maxlen=MOST_REMEMBERED)

@@ -18,9 +18,11 @@ from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.runner_control import Heartbeat
 
 GONE_SECONDS = 5.0
-"""How long an origin must be out of the view or out of this node's reach before its sessions end. The view takes two to
-three seconds to declare a node dead, and a live node refutes that within five. Raising it wastes computation on responses
-that no one reads."""
+"""How long an origin must be dead or unreachable before this node's runners end its sessions.
+
+Declaring a node dead takes 2 to 3 s, and a live node refutes that within 5 s. Raising this wastes computation on
+responses that no one reads.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +44,10 @@ class VanishedOrigins:
     """
 
     _known: dict[NodeId, _Origin] = field(default_factory=dict[NodeId, _Origin])
-    """Nodes that were offered a channel and have not vanished since. An entry stays after the node's last session."""
+    """The origins that asked for a channel to the runner and still count as alive, even after their last session."""
 
     def asked(self, node: NodeId, certificate_der: bytes, now: float) -> None:
-        """Record that `node` asks for a channel, which proves that it is alive, whatever the view says."""
+        """Record that the origin `node` has asked for a channel, which proves it alive even if gossip disagrees."""
         self._known[node] = _Origin(certificate_der, now)
 
     def vanished(self, reached: AbstractSet[NodeId], now: float) -> list[bytes]:
@@ -59,7 +61,7 @@ class VanishedOrigins:
 
 @dataclass(eq=False, slots=True)
 class HeldRunner:
-    """The runner of a seat. Rebinding gives the same process another seat, that of the next epoch."""
+    """The agent's record of a seat's runner process. The next epoch's seat may take the same process over."""
 
     key: SeatKey
     placement: Placement
@@ -67,7 +69,7 @@ class HeldRunner:
     connecting: trio.CancelScope = field(default_factory=trio.CancelScope)
     """Cancels the task that opens this seat's outgoing channels."""
     card: ModelCard | None = None
-    """The model card of the seat's model."""
+    """The sizes and costs of the layers of the seat's model, from which the runner's memory is predicted."""
     heartbeat: Heartbeat | None = None
     loads: bool = True
     """Whether the runner is still loading its layers."""
@@ -103,9 +105,9 @@ class HeldRunner:
         return self.placement.engine_of(self.seat), *(gpu.device_id for gpu in self.seat.offload.gpus)
 
     def hangs(self, seconds: float) -> bool:
-        """Whether the runner has been in one step for at least `seconds`, without waiting for a disk.
+        """Whether the runner has been in one step for at least `seconds`, not counting waits for a disk.
 
-        The first step of a shape may be compiling kernels, and counts only after `GPU_FIRST_USE_SECONDS`.
+        The first step with a new batch shape may compile kernels, so it gets at least `GPU_FIRST_USE_SECONDS`.
         """
         beat = self.heartbeat
         if beat is None or beat.restoring_bytes or self.seat.offload.disk_expert_layers:

@@ -22,7 +22,7 @@ from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Loaded, Loading, RunnerFailed, RunnerMessage
 
 STANDBY = -1
-"""The pseudo-epoch that marks a `SeatKey` as belonging to a standby."""
+"""The pseudo-epoch in the `SeatKey` of a standby, a runner that preloads another node's layers for a failover."""
 HELPING = -2
 _ROLE_OF_EPOCH: Mapping[int, SeatRole] = {HELPING: "helping", STANDBY: "standby", AHEAD: "ahead"}
 
@@ -32,13 +32,13 @@ FAILED_LINGER_SECONDS = 5.0
 It exceeds the interval at which an idle node resends its card (4 s in a small mesh).
 """
 WARM_SECONDS = 20.0
-"""How long layers stay in memory after another seat of the instance was lost.
+"""How long a seat keeps its layers in memory for a failover after another seat of its instance was lost.
 
 A repair takes a few seconds. If a node is gone, `Settings.node_wait_seconds` is added. Raising this value withholds the
 memory from other programs for longer.
 """
 AHEAD_SECONDS = 30.0
-"""How long a seat that was preloaded for a hand-over waits for the new epoch to be committed.
+"""How long a seat that has preloaded a leaving node's layers waits for the new epoch to be committed.
 
 The leaving node has 45 s in total. If it dies before the hand-over is done, a repair uses the preloaded layers within a
 few seconds.
@@ -50,7 +50,7 @@ The request that triggered the load may still be compiling its grammar. Without 
 could evict each other's models forever.
 """
 MISSING_GRACE_SECONDS = 2.0
-"""Grace period before a live node's seat counts as lost because it is missing from this node's view.
+"""Grace period before another seat of the instance counts as lost because its live node's card does not list it.
 
 A node resends its card within this time after a change.
 """
@@ -78,16 +78,16 @@ class SeatKey:
 
     @property
     def first_role(self) -> SeatRole:
-        """The role in which the seat begins."""
+        """The seat's initial role: "serving" for a real epoch, otherwise the role that its pseudo-epoch stands for."""
         return _ROLE_OF_EPOCH.get(self.epoch, "serving")
 
     @property
     def wire_epoch(self) -> int:
-        """The epoch to send to the seat's runner. Messages allow no negative epoch, so those become `AHEAD`."""
+        """The epoch to send to the seat's runner. Negative pseudo-epochs become 0, as messages forbid them."""
         return max(self.epoch, AHEAD)
 
     def precedes(self, other: SeatKey) -> bool:
-        """Whether `other` is a later seat of the same instance. The order is: helping, standby, ahead, then the epochs."""
+        """Whether `other` is a seat of the same instance with a higher epoch. Pseudo-epochs sort below real ones."""
         return self.instance_id == other.instance_id and self.epoch < other.epoch
 
     def __str__(self) -> str:
@@ -96,17 +96,17 @@ class SeatKey:
 
 
 class SeatVerdict(NamedTuple):
-    """What the ledger must do with a seat that cannot continue."""
+    """What must happen to a seat that cannot continue, and why. `SeatLedger` carries it out."""
 
     action: Literal["drop", "cut", "fail", "kill"]
-    """`kill` fails the seat without waiting for its runner to stop."""
+    """`cut` stops serving but keeps the layers loaded. `kill` fails the seat without letting its runner exit."""
     reason: str
     error_code: str = ""
 
 
 @dataclass(slots=True)
 class HeldSeat:
-    """A seat of this node."""
+    """The state of one seat on this node: its lease, reserved memory, load progress and deadlines."""
 
     key: SeatKey
     placement: Placement
@@ -115,7 +115,7 @@ class HeldSeat:
     promised_bytes: int
     state: SeatState
     lapses_at: float
-    """The time at which the seat expires. It applies only to seats that are leased, failed, cut or loaded ahead."""
+    """When the seat expires, if it is only leased, has failed, or holds its layers for an upcoming epoch."""
     _: KW_ONLY
     role: SeatRole
     runner: RunnerFacts
@@ -125,19 +125,19 @@ class HeldSeat:
     pool_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
     """Bytes that the seat needs in each memory pool besides the main one (`topology.devices`).
 
-    These bytes are reserved whenever the seat's main pool bytes are, and are otherwise reclaimable.
+    These bytes, such as a discrete GPU's, are reserved while the main pool's are, and are otherwise reclaimable.
     """
     error: str = ""
     error_code: str = ""
     planner: NodeId | None = None
     """The planner node that is placing the instance, so that the seat can react if that node is lost.
 
-    None once all seats are committed, or if the planner is not in this node's view.
+    None once all seats are committed, or if this node did not know the planner as alive at the lease.
     """
     others_load: bool = False
     """Whether another seat of the instance is still loading its layers."""
     alone_since: float | None = None
-    """When another seat of the instance went missing from the view; None while all are there."""
+    """Since when another seat of the instance is missing from its node's card. None while all seats are announced."""
     misses_node: bool = False
     """Whether a node of the placement is lost. The flag ensures that `lapses_at` is extended only once per loss."""
 
@@ -209,7 +209,7 @@ class HeldSeat:
         if isinstance(message, Heartbeat) and self.state == "ready":
             self.usage = self.usage.timed(message, self.runner.watch.steps, now)
         self.runner = replace(self.runner, watch=self.runner.watch.heard(message, now))
-        # Kill a stuck runner even if its seat is cut: no repair could use it.
+        # Kill a stuck runner even if it only keeps its layers for a failover: no new placement could use it.
         if isinstance(message, Heartbeat) and self.runner.watch.is_stuck():
             return SeatVerdict("kill", f"its runner has been in one step for {message.busy_seconds:.0f} s")
         if isinstance(message, RunnerFailed):
@@ -232,7 +232,7 @@ class HeldSeat:
             self.usage = replace(self.usage, used_at=now)
 
     def check_runner(self, now: float) -> SeatVerdict | None:
-        """Count an on-time liveness check. Returns a kill verdict for a silent runner or a stalled load."""
+        """Record a liveness check that ran on time. Returns a `kill` for a silent runner or a stalled load."""
         if not self.has_process:
             return None
         self.runner = replace(self.runner, watch=self.runner.watch.checked())
@@ -243,7 +243,7 @@ class HeldSeat:
         return None
 
     def see_others(self, instance: Instance, now: float) -> None:
-        """Start the deadline for opening channels when all other seats have loaded."""
+        """Track whether the instance's other seats still load. Once none does, the timeout for channels starts."""
         others_load = instance.epoch == self.key.epoch and instance.others_load(self.key.seat_index)
         if self.others_load and not others_load and self.state == "linking":
             self.runner = replace(self.runner, last_progress_at=now)
@@ -290,7 +290,7 @@ class HeldSeat:
 
     @property
     def is_evictable(self) -> bool:
-        """Whether another seat may take this seat's memory."""
+        """Whether this seat's runner may be stopped to free memory for another seat."""
         return self.state == "cut" or not self.traits.is_promised
 
     def promised_in(self, pool: str) -> int:
@@ -350,7 +350,7 @@ class HeldSeat:
 
     @property
     def serves_any_instance(self) -> bool:
-        """Whether this is the standby of a whole model, whose runner any instance of that model can take over."""
+        """Whether this seat is a standby with all of a model's layers, which any instance of the model can reuse."""
         return self.role == "standby" and len(self.placement.seats) == 1
 
     def can_hand_over_to(self, new: HeldSeat) -> bool:

@@ -33,11 +33,11 @@ LOOK_SECONDS = 1.0
 UNUSED_SECONDS = 1800.0
 """Idle timeout of a runner that helps with shared prefills. It is long because coding agents pause for minutes."""
 MOST_HELPS = 8
-"""Maximum number of helping runners on one node, equal to the length limit of `NodeCard.helps`."""
+"""Maximum number of runners that a node starts for other nodes' shared prefills. `NodeCard.helps` holds no more."""
 
 
 class Helping:
-    """Serves requests for help with a shared prefill. `run` announces the helping runners and stops unused ones."""
+    """Provides runners for other nodes' shared prefills. `run` announces those runners, and stops unused ones."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Helping:
     ) -> None:
         self._node, self._ledger, self._backups, self._perform = this_node, ledger, backups, perform
         self._used: dict[SeatKey, tuple[int, float]] = {}
-        """Each helping runner's step count and the time when it last changed, to detect unused runners."""
+        """The step count of each runner for shared prefills, and when it last changed, to detect unused runners."""
         self._lock = trio.Lock()
         this_node.transport.serve(ASK_HELP, self._on_ask)
 
@@ -141,7 +141,7 @@ class Helping:
         return seat_memory(card, replace(placement, snapshots=0), key.seat_index, own, chunk_tokens).needs
 
     async def _review(self) -> None:
-        """End the helping runners that are of no use, and put the others on this node's card."""
+        """Stop the runners that no shared prefill needs any more, and list the remaining ones on this node's card."""
         now, effects, reports = trio.current_time(), list[SeatEffect](), list[BackupReport]()
         before, self._used = self._used, {}
         for seat in self._helping():

@@ -1,4 +1,4 @@
-"""A table of rules that decide what happens to a running seat when its instance changes in the view. Pure.
+"""Rules that decide what happens to a running seat when gossip shows that its instance has changed. Pure.
 
 The first rule of `RULES` that applies decides. So a rule may assume that none of those above it applies.
 """
@@ -36,9 +36,9 @@ class SeatInView:
     """The id of this node, which holds the seat."""
     not_lost: AbstractSet[NodeId]
     is_awaited: bool
-    """Whether a newer epoch has leased the same layers here, so that its commit will rebind this runner."""
+    """Whether a newer epoch has leased the same layers on this node, so that it will reuse this seat's runner."""
     fits_again: bool
-    """Whether enough memory is free to restore the reservation of a superseded seat."""
+    """Whether enough memory is free to reserve this seat's memory again, after a rival placement had displaced it."""
 
     @property
     def is_ahead(self) -> bool:
@@ -46,7 +46,7 @@ class SeatInView:
 
     @property
     def is_unused(self) -> bool:
-        """Whether the epoch for which this seat was loaded ahead has been placed without this node."""
+        """Whether the epoch for which this seat preloaded its layers has been placed without this node."""
         return self.instance.epoch >= self.seat.begun_epoch and self.node_id not in self.instance.placement.node_ids
 
     @property
@@ -85,14 +85,14 @@ RULES: tuple[tuple[Callable[[SeatInView], object], Decision, str], ...] = (
     (lambda it: it.is_superseded and it.is_being_placed, "nothing", ""),
     (lambda it: it.is_superseded, "finish sessions", ""),
     # Keep the layers loaded, because gossip may show the newer epoch before its commit arrives here. That commit may
-    # reuse them, or the next repair if the commit never comes.
+    # reuse the layers. If it never comes, the next failover may.
     (
         lambda it: it.has_newer_epoch and (it.is_awaited or it.is_being_placed),
         "cut",
         "epoch {new} is about to take its place",
     ),
-    # Keep the layers while the replacement is still loading. The planner can then abandon that repair and use this node
-    # again.
+    # Keep the layers while the newer epoch is still loading on other nodes. The planner can then abandon that epoch and
+    # use this node again.
     (lambda it: it.has_newer_epoch and it.instance.state != "ready", "cut", "epoch {new} is loading in its place"),
     (lambda it: it.has_newer_epoch, "drop", "epoch {new} took its place"),
     (lambda it: it.has_other_placement, "drop", "another placement of the same epoch won"),
@@ -103,8 +103,8 @@ RULES: tuple[tuple[Callable[[SeatInView], object], Decision, str], ...] = (
         "cut",
         "its planner was lost before all seats were committed",
     ),
-    # Reinstate a superseded seat. If its memory is promised to another seat, it waits until that seat commits or
-    # lapses.
+    # Put a seat back into service after the placement that displaced it has gone. If another seat has leased its
+    # memory, wait until that lease is committed or expires.
     (lambda it: it.seat.role == "superseded" and it.fits_again, "promise again", ""),
     (lambda it: not it.instance.missing, "complete", ""),
     (lambda _: True, "incomplete", ""),

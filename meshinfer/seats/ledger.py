@@ -44,7 +44,7 @@ from meshinfer.wire.runner_control import (
 
 
 class SeatLedger:
-    """All seats of this node, and the memory that is promised to them."""
+    """Grants leases, and tracks all seats of this node and the memory that is reserved for them."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class SeatLedger:
         self._seats: dict[SeatKey, HeldSeat] = {}
         """Seats that are leased, have a runner, or failed and are still announced."""
         self._checked_at = 0.0
-        """When the runners were last checked (`look_at_runners`)."""
+        """When the runners' liveness was last checked. A long gap since then means that this node itself stalled."""
         self._epochs = EpochBook()
 
     def limit_promises(self, usable_bytes: int, pools: Mapping[str, int] | None = None) -> None:
@@ -87,7 +87,7 @@ class SeatLedger:
         planner: NodeId | None = None,
         pools: Mapping[str, int] | None = None,
     ) -> float:
-        """Promise `need_bytes` to this seat and return the seconds until the promise lapses. Idempotent.
+        """Reserve `need_bytes` for the seat `key`, and return the seconds until the lease expires. Idempotent.
 
         Args:
             key: the seat.
@@ -96,7 +96,7 @@ class SeatLedger:
             now: this node's monotonic clock.
             begun_epoch: the epoch at which this attempt to place the instance began; its retries use higher ones.
                 0 means the epoch of `key`.
-            planner: if given, the promise also ends when that planner node is lost.
+            planner: if given, the lease also ends when that planner node is lost.
             pools: memory that the seat needs in pools besides the main one.
 
         Raises:
@@ -190,7 +190,7 @@ class SeatLedger:
         return [*stopped, *self._make_room(self._seats.values()), *rebound, *started]
 
     def release(self, ref: SeatRef, now: float) -> tuple[int, list[SeatEffect]]:
-        """Free the seats held under `ref` and return the bytes that can be promised again.
+        """Free the seats of the placement `ref`. Returns the freed bytes, and the actions on their runners.
 
         Layers that an older epoch left in memory stay, unless this epoch has taken them over.
         """
@@ -235,7 +235,7 @@ class SeatLedger:
     # --- standbys -------------------------------------------------------------------------------
 
     def stand_by(self, key: SeatKey, placement: Placement, needs: Mapping[str, int], now: float) -> list[SeatEffect]:
-        """Load a standby if the memory that it `needs` in each pool is neither held nor leased."""
+        """Start a standby runner, if the bytes that it `needs` in each memory pool are neither used nor reserved."""
         fits = all(size <= self._budget.idle_bytes(pool) for pool, size in needs.items())
         if not fits or key in self.standbys():
             return []
@@ -243,7 +243,7 @@ class SeatLedger:
         return [self._start(standby, now)]
 
     def grow_standby(self, key: SeatKey, placement: Placement, needs: Mapping[str, int]) -> list[SeatEffect]:
-        """Grow a standby's KV pool to that of `placement`, if the additional memory is idle."""
+        """Grow a standby's KV pool to that of `placement`, if the additional memory is neither used nor reserved."""
         standby = self.standbys().get(key)
         if standby is None or any(
             size > standby.held_in(pool) + self._budget.idle_bytes(pool) for pool, size in needs.items()
@@ -294,7 +294,7 @@ class SeatLedger:
         return [effect for seat in seats for effect in self._enforce(seat, seat.check_runner(now), now)]
 
     def woke(self, now: float) -> None:
-        """Measure the silence of all runners from `now`, because this node has been dormant."""
+        """Restart all runners' heartbeat timeouts from `now`, because heartbeats are rare while the node is dormant."""
         for seat in self._seats.values():
             seat.runner = replace(seat.runner, watch=seat.runner.watch.woken(now))
 
@@ -386,9 +386,9 @@ class SeatLedger:
 
     @property
     def has_superseded_seats(self) -> bool:
-        """True while a superseded seat is finishing its sessions.
+        """Whether a seat is finishing its sessions after a rival placement of its instance has displaced it.
 
-        The caller must then poll, because a changed session count triggers no view change event.
+        The caller must then poll, because a changed session count is not signalled as a change of the mesh.
         """
         return any(seat.role == "superseded" for seat in self._seats.values())
 
@@ -398,7 +398,7 @@ class SeatLedger:
 
     @property
     def held_bytes(self) -> int:
-        """Total main pool bytes of all seats, including the unreserved bytes of cut, superseded and standby seats."""
+        """Bytes of the main memory pool that all seats hold, including unreserved memory such as that of standbys."""
         return sum(seat.held_in(MAIN_POOL) for seat in self._seats.values())
 
     def warm_bytes(self, pool: str) -> int:
@@ -424,12 +424,12 @@ class SeatLedger:
         return tuple(sorted(reports, key=lambda report: (report.instance_id, report.epoch, report.seat_index)))
 
     def placements(self) -> tuple[Placement, ...]:
-        """The placements that the reports refer to, without duplicates."""
+        """The distinct placements of the seats that this node announces on its card."""
         found = {seat.placement.placement_id: seat.placement for seat in self._announced()}
         return tuple(found[placement_id] for placement_id in sorted(found))
 
     def running(self) -> frozenset[SeatKey]:
-        """Seats that have a runner, or whose runner is being started."""
+        """The keys of the seats that have a runner, or whose runner is being started."""
         return frozenset(seat.key for seat in self.running_seats())
 
     def running_seats(self) -> list[HeldSeat]:
@@ -453,7 +453,7 @@ class SeatLedger:
         ]
 
     def _is_awaited(self, seat: HeldSeat) -> bool:
-        """Whether a newer epoch has leased the same layers here: its commit will rebind the runner of `seat`."""
+        """Whether a newer epoch has leased the same layers on this node, so that it will reuse the runner of `seat`."""
         return any(new.state == "leased" and seat.can_hand_over_to(new) for new in self._seats.values())
 
     def _start(self, seat: HeldSeat, now: float) -> StartRunner:
@@ -483,7 +483,7 @@ class SeatLedger:
                 return self.fail(seat.key, verdict.reason, now, verdict.error_code, at_once=verdict.action == "kill")
 
     def _cut(self, seat: HeldSeat, why: str, now: float) -> list[SeatEffect]:
-        """Take the seat out of its epoch, which cannot continue. Its runner stays only if a repair could use it."""
+        """Take a broken instance's seat out of service. Its runner is kept only if a failover could reuse it."""
         if seat.state == "cut":
             return []
         if not seat.has_process:

@@ -21,7 +21,7 @@ _SHARES: dict[LoadStep, float] = {
     "read": 1.0,
 }
 _ALMOST = 0.99
-"""Upper limit of the progress while loading. Only a loaded seat reports 1."""
+"""Upper limit of a seat's load progress, as a fraction. Only a fully loaded seat reports 1."""
 _LEAST_SECONDS = 2.0
 """Minimum measuring time before estimating the time left. A shorter measurement mostly shows TCP's slow start."""
 _WINDOW_SECONDS = 20.0
@@ -35,14 +35,14 @@ Raising it steadies the estimate, but shows a change of the network later.
 class LoadMeter:
     done: float = 0.0
     seconds_left: float = 0.0
-    """Estimated time until the load finishes; 0 if unknown."""
+    """Estimated time until the seat's layers are loaded; 0 if unknown."""
     step: tuple[LoadStep, int] | None = None
-    """The present step, with its total bytes."""
+    """The current step of the load (preparing, fetching or reading), with that step's total bytes."""
     done_before: float = 0.0
-    """The value of `done` when the current step began."""
+    """The completed fraction of the whole load when its current step began."""
     is_fetching: bool = False
     marks: tuple[tuple[float, float], ...] = ()
-    """The time and the value of `done` at the start of the current step's last two rate windows."""
+    """The (time, completed fraction) at the start of the last two windows over which the load rate is measured."""
 
     def counted(self, step: LoadStep, done_bytes: int, total_bytes: int, now: float) -> LoadMeter:
         # During a fetch, ignore the other steps' progress, because the network is the bottleneck.

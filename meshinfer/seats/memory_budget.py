@@ -18,7 +18,7 @@ from meshinfer.topology.devices import MAIN_POOL
 
 @dataclass(frozen=True, slots=True)
 class MemoryBudget:
-    """The usable bytes of each pool, and the seats that share them."""
+    """The usable bytes of each memory pool (the RAM, or a GPU's memory), and the seats that share them."""
 
     usable: Mapping[str, int]
     seats: Collection[HeldSeat]
@@ -67,7 +67,7 @@ class MemoryBudget:
         return any(all(new.promised_in(pool) <= seat.held_in(pool) for pool in new.pools) for seat in held)
 
     def to_evict(self, candidates: Iterable[HeldSeat]) -> list[HeldSeat]:
-        """Choose the candidates to stop so that the held memory fits. Seats with promised memory are never chosen."""
+        """Choose seats to stop until all runners fit in memory. Seats with reserved memory are never chosen."""
         evicted: list[HeldSeat] = []
         for seat in sorted((each for each in candidates if each.is_evictable), key=_eviction_order):
             if any(self.idle_bytes(pool) + sum(each.held_in(pool) for each in evicted) < 0 for pool in seat.pools):
@@ -76,5 +76,5 @@ class MemoryBudget:
 
 
 def _eviction_order(seat: HeldSeat) -> tuple[bool, bool, float, str]:
-    """Sort key for eviction: expendable seats, then cut seats by deadline, then superseded seats with sessions."""
+    """Eviction order: standbys and prefill helpers, broken instances' seats by expiry, then displaced busy seats."""
     return not seat.traits.is_expendable, seat.role == "superseded", seat.lapses_at, seat.key.instance_id

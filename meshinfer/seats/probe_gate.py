@@ -10,14 +10,14 @@ import trio
 
 T = TypeVar("T")
 NEXT_PROBE_SECONDS = 3.0
-"""How long after a probe the node still counts as measuring.
+"""How long after a speed probe the node still counts as measuring its speed, which holds back standbys.
 
 This bridges the gap between the speed probes of a node's devices.
 """
 
 
 class ProbeGate:
-    """Runs one probe at a time, and none while a runner is being started.
+    """Runs one speed probe at a time, and none while a runner is being started.
 
     The gate does not track runners once they have started. The caller of `probe` must first check that no runner has
     work. The caller of `start` must register its runner for that check as soon as `start` returns.
@@ -27,13 +27,13 @@ class ProbeGate:
         self._starting = 0
         self._probing: trio.CancelScope | None = None
         self._idle = trio.Event()
-        """Set while no probe runs."""
+        """Set while no speed probe runs. A starting runner waits for this event."""
         self._idle.set()
         self._ended_at = -math.inf
 
     @property
     def is_measuring(self) -> bool:
-        """Whether a probe runs, or another may be about to follow it."""
+        """Whether a speed probe is running, or has ended so recently that the next device's probe may follow."""
         return self._probing is not None or trio.current_time() < self._ended_at + NEXT_PROBE_SECONDS
 
     async def start(self, start: Callable[[], Awaitable[T]]) -> T:

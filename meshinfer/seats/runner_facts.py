@@ -64,7 +64,7 @@ class RunnerFacts:
                 return self
 
     def rebound(self, now: float) -> RunnerFacts:
-        """Return these facts for the same process in a new epoch. An unfinished load keeps its stall deadline."""
+        """Return the runner's state for the next epoch's seat. An unfinished load keeps its stall deadline."""
         last_progress_at = now if self.phase == "loaded" else self.last_progress_at
         return replace(self, is_connected=False, last_progress_at=last_progress_at)
 
@@ -82,7 +82,7 @@ class SeatUsage:
     used_at: float = 0.0
     """When the seat last had a session, or when it became ready if it has had none."""
     is_used: bool = False
-    """Whether the seat has had a session."""
+    """Whether the seat has had a session since it became ready."""
     speculation: SpeculationReport | None = None
     running_sessions: int = 0
     """The number of sessions that are running rather than queued."""
@@ -108,7 +108,7 @@ class SeatUsage:
         """
         if not (beat.sessions or beat.waiting or beat.steps != steps_before):
             return self
-        # A step with all these counters at zero does not count as a session. It was the warm-up, or the prefill of a
-        # one-token response on a stage before the last.
+        # A step does not count as a session if the heartbeat shows no sessions, decode time or tokens. Such a step was
+        # the warm-up, or the prefill of a one-token response on a stage before the last.
         had_session = any((beat.sessions, beat.waiting, beat.step_seconds, beat.tokens))
         return replace(self, used_at=now, is_used=self.is_used or had_session)

@@ -29,7 +29,7 @@ class DeviceHistory:
     def __init__(self) -> None:
         self._checked_at, self._overslept_seconds = math.inf, 0.0
         self.period_seconds = 0.0
-        """The planned gap until the next runner check, which is long on a dormant node."""
+        """The planned time until the next liveness check of the runners. It is long on a dormant (idle) node."""
         self._good_steps = Counter[tuple[str, ...]]()
         """Successful steps since the last fault, for each set of devices (`HeldRunner.devices`)."""
 

@@ -73,7 +73,7 @@ def rebind_order(this_node: ThisNode, held: HeldRunner) -> Rebind:
 
 
 def _as_run(held: HeldRunner) -> Placement:
-    """The seat's placement as its runner gets it. A standby has reserved no memory for extra slots."""
+    """The placement to send to the seat's runner. A standby gets no extra batch slots, as it has no memory for them."""
     placement = held.placement.as_run
     return replace(placement, extra_slots=0) if ROLES[held.key.first_role].is_expendable else placement
 

@@ -131,7 +131,7 @@ class RunnerProcess:
         taken = trio.Event()
         with connection:
             async with self._send_lock:
-                # Append before sending: the acknowledgement may be read before this task resumes.
+                # Queue the event first: the runner's acknowledgement may be read before this task resumes.
                 self._passed.append(taken)
                 try:
                     await send_message(self._stream, AGENT_MESSAGES.encode(TakeConnection()), connection, self.pid)

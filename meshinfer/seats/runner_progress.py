@@ -36,8 +36,10 @@ from meshinfer.topology.placement import Offload
 from meshinfer.wire.runner_control import Heartbeat, Listening, Loading, RunnerMessage
 
 LOOK_SECONDS = 0.25
-"""Interval between two checks of the runners, the same as between heartbeats. Doubling it would add a quarter of a
-second to the pause after a stall; halving it would double the idle work."""
+"""Interval of the runners' liveness checks, which equals their heartbeat interval.
+
+Doubling it would lengthen the pause after a runner hangs by 0.25 s; halving it would double the idle work.
+"""
 LATE_SECONDS = 0.2
 """Maximum lateness of a liveness check or heartbeat that still counts as evidence of a hung runner.
 
@@ -71,9 +73,9 @@ GAP_FADES = 0.95
 """Factor by which the longest recorded heartbeat gap decays with each heartbeat. The gap halves in about 3 s."""
 
 STUCK_FLOOR_SECONDS = 0.75
-"""Minimum time that a step may run before it counts as stuck."""
+"""Minimum time that a runner's step (one forward pass) may take before the runner counts as stuck."""
 STUCK_FACTOR = 5.0
-"""A step counts as stuck after this multiple of its expected duration (`_allowed_seconds`)."""
+"""A runner's step counts as stuck after this multiple of its expected duration (`_allowed_seconds`)."""
 STUCK_FIRST_FLOOR_SECONDS = 3.75
 """Minimum time allowed for a step until the runner has sampled a token.
 
@@ -127,7 +129,7 @@ most two heartbeats by chance.
 """
 
 LOADING_FACTOR = 3.0
-"""A runner that loads may be silent for this multiple of the normal time, 5.25 s in all.
+"""Factor by which the heartbeat timeout is longer while a runner loads its layers, which gives 5.25 s.
 
 Reading files does not block its heartbeats: the longest gap was 0.43 s when five runners loaded smollm2-135m at once on
 two busy cores.
@@ -159,13 +161,13 @@ def offload_seconds(offload: Offload) -> float:
 
 
 def offload_first_use_seconds(offload: Offload) -> float:
-    """Return the extra time allowed for the first step of a shape on llama.cpp's GPUs, or 0 if it uses none."""
+    """Extra time for compiling GPU kernels in the first step of each batch shape. 0 if `offload` uses no GPU."""
     return GPU_FIRST_USE_SECONDS if offload.gpus else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class RunnerProgress:
-    """Observations of one runner process. They stay valid when the process is rebound to another seat."""
+    """Tracks a runner's heartbeats to detect a hang. The data stays valid when another seat reuses the process."""
 
     heard_at: float = 0.0
     """When the runner's last message arrived; 0 if there was none."""
@@ -176,7 +178,7 @@ class RunnerProgress:
     stuck_beats: int = 0
     """Number of consecutive on-time heartbeats that reported the current step as over its time limit."""
     steps: int = 0
-    """Number of steps that the last heartbeat reported."""
+    """The runner's total count of completed steps, from its last heartbeat."""
     waits_since: float = math.inf
     """Since when the runner has had sessions but run no step; infinite if it is computing or has no sessions."""
     idle_looks: int = 0
@@ -191,11 +193,11 @@ class RunnerProgress:
     The runner may then be silent for longer, because loading the encoder's libraries holds the GIL.
     """
     first_use_seconds: float = 0.0
-    """Replaces a lower `compile_seconds` for the first step of each shape."""
+    """Extra time for compiling kernels in the first step of each batch shape, if more than `compile_seconds`."""
 
     @property
     def first_step_seconds(self) -> float:
-        """Extra time allowed for the first step of a shape, and for the steps that end the loading."""
+        """Extra time for compiling kernels in the first step of each batch shape, and at the end of loading."""
         return max(self.compile_seconds, self.first_use_seconds)
 
     def heard(self, message: RunnerMessage, now: float) -> RunnerProgress:
@@ -225,7 +227,7 @@ class RunnerProgress:
         return replace(self, silent_looks=self.silent_looks + 1, idle_looks=self.idle_looks + 1)
 
     def woken(self, now: float) -> RunnerProgress:
-        """Forget the long gaps between the heartbeats of a dormant node."""
+        """Reset the heartbeat timeout from `now`, discarding the long gaps measured while the node was dormant."""
         return replace(self, heard_at=now, silent_looks=0, longest_gap_seconds=0.0)
 
     def is_silent(self, now: float, factor: float = 1.0) -> bool:

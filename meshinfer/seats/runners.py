@@ -97,7 +97,7 @@ _BeforeLoad = Callable[[InstanceId, Placement, Seat, Callable[[], Awaitable[Path
 
 @dataclass(eq=False, slots=True)
 class _Starting:
-    """A seat whose runner is being started."""
+    """Lets other tasks cancel or await the start of a seat's runner."""
 
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     done: trio.Event = field(default_factory=trio.Event)
@@ -113,7 +113,7 @@ class _Files:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     stored: trio.Event = field(default_factory=trio.Event)
     held: HeldRunner | None = None
-    """The runner, once it has started. The next epoch may give it another seat."""
+    """The runner that loads these files, or None until it starts. The next epoch's seat may take it over."""
 
 
 class SeatRunners:
@@ -130,7 +130,7 @@ class SeatRunners:
         self._ledger = ledger
         self._changed = changed
         self._held: dict[SeatKey, HeldRunner] = {}
-        """Live runners that have been given a seat, by their present seat."""
+        """The running runner processes, by the seat that each currently serves."""
         self._starting: dict[SeatKey, _Starting] = {}
         """Seats whose files are being fetched or whose process is being started."""
         self._spare = SpareRunner(this_node.start_runner, self._may_start_spare, self._may_keep_spare)
@@ -150,20 +150,20 @@ class SeatRunners:
         self.on_fault: Callable[[RunnerFault], None] = lambda _fault: None
         """Called when a runner has a device fault, before the seat's failure is announced."""
         self.on_conversation: Callable[[ModelId, int], None] = lambda _model_id, _tokens: None
-        """Called at each heartbeat of a runner with sessions, with the tokens in their KV caches."""
+        """Called at each heartbeat of a runner that has sessions, with the model and the KV cache's token count."""
         self.before_load: _BeforeLoad = _nothing
-        """Awaited before a seat's runner starts. It gets a function that waits for the seat's files, and may fail the seat."""
+        """Hook that is awaited before a runner starts, and may fail the seat. Its last argument awaits the files."""
         self.after_load: Callable[[HeldRunner], Awaitable[None]] = _nothing
         """Runs when a runner has loaded its layers, and is cancelled when the runner ends."""
         self.may_start = trio.Event()
-        """New runners wait for this event. `hold_starts` replaces it with an unset event."""
+        """New runners wait for this event. It is unset (`hold_starts`) while MLX switches between GPU and CPU."""
         self.may_start.set()
         self._history = DeviceHistory()
         self._failed_loads = FailedLoads()
 
     @contextlib.asynccontextmanager
     async def at_work(self) -> AsyncGenerator[trio.Nursery]:
-        """Seats can start while this context is open, and every runner has ended when it closes.
+        """Supervise runners within this context: seats can start inside it, and all runners have ended on exit.
 
         It yields its nursery, for tasks that should have the same lifetime.
         """
@@ -196,7 +196,7 @@ class SeatRunners:
                     stopping.start_soon(partial(held.runner.stop, at_once=effect.at_once))
         for effect in effects:
             if isinstance(effect, StartRunner) and self._nursery is not None:
-                # Recorded before the task runs, so that a release in between can cancel it.
+                # Register the start before its task runs, so that an immediate release of the seat can cancel it.
                 starting = self._starting[effect.key] = _Starting()
                 self._nursery.start_soon(self._run_seat, effect.key, effect.placement, starting)
         self._changed()
@@ -211,7 +211,7 @@ class SeatRunners:
             files.scope.cancel()
 
     async def _fetch(self, files: _Files, task_status: trio.TaskStatus[Path]) -> None:
-        """Get the seat's files to this node. The task counts as started when a runner can begin to load from the directory."""
+        """Fetch the seat's files. `task_status` gets their directory as soon as a runner can begin to load."""
         can_load = False
 
         def fetched(done_bytes: int, total_bytes: int) -> None:
@@ -270,8 +270,8 @@ class SeatRunners:
                 await self.perform(self._ledger.fail(key, str(error), trio.current_time(), code))
             return None
         finally:
-            # Remove only this start's own entry. Seats that are loaded ahead share a pseudo-epoch, so another seat with
-            # the same key may have started meanwhile.
+            # Remove only this start's own entry. Preloaded seats share a pseudo-epoch, so another seat with the same
+            # key may have started meanwhile.
             if self._starting.get(key) is starting:
                 del self._starting[key]
             starting.done.set()
@@ -287,10 +287,10 @@ class SeatRunners:
         return held, load_order(self._this_node, held, path, draft_path)
 
     async def _check_before_load(self, files: _Files, path: Path) -> None:
-        """Await the `before_load` hook.
+        """Await the `before_load` hook, which checks that the seat's GPUs compute the model correctly.
 
-        The hook has its own time limits. So once the files are stored, this keeps reporting progress, and the load does
-        not count as stalled.
+        The hook has its own time limits. So once the files are stored, this method keeps reporting progress, and the
+        load does not count as stalled.
         """
 
         async def stored_path() -> Path:
@@ -314,7 +314,7 @@ class SeatRunners:
 
     async def _check_after_load(self, held: HeldRunner) -> None:
         await held.has_loaded.wait()
-        # Check again whenever the runner is reused for a new epoch, which may have larger prefill chunks.
+        # Repeat the GPU check whenever a new epoch reuses the runner, because its prefill chunks may be larger.
         while True:
             held.is_rebound = trio.Event()
             await self.after_load(held)
@@ -357,7 +357,7 @@ class SeatRunners:
                     await runner.stop()
             if is_last := self._held.get(held.key) is held:
                 del self._held[held.key]
-        if is_last and held.key not in self._starting:  # otherwise another process has this seat by now
+        if is_last and held.key not in self._starting:  # otherwise a newer runner has taken the seat
             await self.perform(self._ledger.fail(held.key, why, trio.current_time()))
 
     async def _report_stored(self, files: _Files, runner: Runner) -> None:
@@ -365,7 +365,7 @@ class SeatRunners:
         await _send_to_runner(runner, FilesStored())
 
     async def _draft_path(self, key: SeatKey, placement: Placement) -> Path | None:
-        """The directory of the draft model or separate head; None if this seat has none, or its files are unavailable."""
+        """The directory of the seat's draft model or separate MTP head. None if there is none, or it is unavailable."""
         if not placement.draft or key.seat_index != placement.stages[-1 if placement.mtp else 0][0]:
             return None
         if not self._this_node.speculates(placement):
@@ -419,7 +419,7 @@ class SeatRunners:
             await self.channels.connect(key, placement, runner)
 
     async def _rebind(self, effect: RebindRunner) -> None:
-        """Give the runner of the old epoch's seat to the new one.
+        """Reassign a running runner from the old epoch's seat to the new epoch's seat, with its layers loaded.
 
         The runner is stored in `_held` under its new key at once. That is safe because messages arrive in order, so any
         message for the new seat arrives after `Rebind`.
@@ -428,7 +428,7 @@ class SeatRunners:
         self.probe_gate.cancel_probe()  # a speed probe may be running if the runner was an idle standby
         try:
             if held is None:
-                raise trio.ClosedResourceError  # noqa: TRY301 - handled as if it had ended a moment later
+                raise trio.ClosedResourceError  # noqa: TRY301 - treat a missing runner like one that has just exited
             self._held[effect.key] = held
             held.key, held.placement = effect.key, effect.placement
             held.is_rebound.set()
@@ -472,7 +472,7 @@ class SeatRunners:
         if isinstance(message, RunnerFailed) and held.attempt and not held.is_settled:
             self._failed_loads.record(held.attempt, message.code, failure_text(message), trio.current_time())
         if isinstance(message, RunnerFailed) and message.code == OutOfMemory.code:
-            # Lower the node's memory offer before the seat fails, so that the repair is planned with the lower offer.
+            # Publish less usable memory before the seat fails, so that the failover is planned with the lower figure.
             self._lower_offer(held, message.peak_engine_bytes)
         if isinstance(message, RunnerFailed) and (
             message.code == EngineFault.code or message.reason == ILLEGAL_INSTRUCTION_REASON
@@ -502,16 +502,16 @@ class SeatRunners:
             self.on_fault(self._history.fault(held, what, trio.current_time(), reason))
 
     def fail_seats(self, is_affected: Callable[[Placement, Seat], bool], why: str) -> None:
-        """End the seats on a device that the node no longer offers."""
+        """Fail the seats that `is_affected` selects, and kill their runners, as when their GPU is found faulty."""
         for held in self._held.values():
             if is_affected(held.placement, held.seat):
                 held.is_settled = True
                 self._perform_soon(self._ledger.fail(held.key, why, trio.current_time(), at_once=True))
 
     def hold_starts(self) -> None:
-        """Block runner starts until `may_start` is set.
+        """Block runner starts until `may_start` is set, because MLX is switching between the GPU and the CPU.
 
-        Discard the spare runner, which was prepared for the old device.
+        The pre-started spare runner is discarded, because it was prepared for the old device.
         """
         if self.may_start.is_set():
             self.may_start = trio.Event()
@@ -596,7 +596,7 @@ class SeatRunners:
     # --- the spare runner -----------------------------------------------------------------------
 
     def _may_start_spare(self) -> bool:
-        """Whether a spare may start: a runner fits in free memory, and no running or imminent load would be slowed."""
+        """Whether to pre-start a spare runner: it fits in free memory, and would slow no running or imminent load."""
         is_idle = all(report.state in {"ready", "cut"} and not report.loads for report in self._ledger.reports())
         may_start = self._wants_spare() and self._has_memory_for_runner() and is_idle and self.may_start.is_set()
         return may_start and self._is_spare_useful()
@@ -604,7 +604,7 @@ class SeatRunners:
     def _is_spare_useful(self) -> bool:
         """Whether a load is likely: this agent has just started, or a response runs that a failover might move here.
 
-        After dormancy, the spare waits `REFILL_SECONDS`, because starting it would delay the first token.
+        When an idle node wakes, the spare runner waits `REFILL_SECONDS`, as its start would delay the first token.
         """
         node, woke_at = self._this_node, self._this_node.dormancy.woke_at
         if woke_at == -math.inf:
@@ -657,8 +657,8 @@ class SeatRunners:
         return {key: held.runner.pid for key, held in self._held.items() if not ROLES[key.first_role].is_expendable}
 
     async def _find(self, key: SeatKey) -> HeldRunner | None:
-        # Standbys and prefill helpers use the epoch `AHEAD` in messages. Seats that are really loaded ahead have no
-        # channels, so this request must be for a runner that helps with a shared prefill.
+        # In messages, standbys and prefill helpers share the pseudo-epoch `AHEAD` with seats preloaded for the next
+        # epoch. Preloaded seats accept no channels, so this request must be for a shared prefill's runner.
         if key.first_role == "ahead":
             loaded = [
                 each

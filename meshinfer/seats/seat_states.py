@@ -41,9 +41,9 @@ class RoleTraits:
     """How this node treats the seats of a role."""
 
     is_promised: bool = False
-    """Whether the seat's memory is reserved: no other seat may take it, unless this seat is cut."""
+    """Whether the seat's memory is reserved, so that no other seat may take it unless the instance breaks."""
     is_announced: bool = False
-    """Whether the seat is published on this node's card and follows its instance's state in the mesh view."""
+    """Whether the seat is published on this node's card, and reacts to gossiped changes of its instance."""
     has_channels: bool = False
     is_expendable: bool = False
     """Whether the runner is killed as soon as another program needs its memory.

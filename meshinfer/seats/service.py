@@ -99,12 +99,12 @@ def _without_progress(report: SeatReport) -> SeatReport:
 
 
 REPORT_SECONDS = 2.0
-"""How often counters that change all the time (sessions, resident bytes) are put on the card."""
+"""How often the seats' fast-changing counters (sessions, resident bytes) are put on the card."""
 LEAVING = "this node is about to leave"
 
 
 class SeatService:
-    """Serves the lease, commit, release and delete calls, and passes view changes and deadlines to the ledger."""
+    """Serves planners' lease, commit, release and delete calls, and passes mesh changes and timers to `SeatLedger`."""
 
     def __init__(self, this_node: ThisNode) -> None:
         self._this_node = this_node
@@ -136,7 +136,7 @@ class SeatService:
             this_node.transport.serve(method, handler)
 
     async def run(self) -> None:
-        """Serve until cancelled; every runner is gone when this returns."""
+        """Run this node's seats until cancelled. All runner processes have ended when this returns."""
         async with self.runners.at_work() as nursery:
             nursery.start_soon(self._watch_view)
             nursery.start_soon(self._watch_clock)
@@ -204,7 +204,7 @@ class SeatService:
         return dict(needs)
 
     async def commit(self, ref: SeatRef) -> Done:
-        """Start loading what was leased. Raises Refused if there is no lease."""
+        """Start loading the seats that were leased for the placement `ref`. Raises Refused if there is no lease."""
         await self.runners.perform(self._ledger.commit(ref, trio.current_time()))
         return Done()
 
@@ -230,7 +230,7 @@ class SeatService:
         return self._ledger.is_deleted(instance_id, begun_epoch, trio.current_time())
 
     def was_deleted_automatically(self, instance_id: InstanceId) -> bool:
-        """Whether the instance's latest deletion was automatic (`Deletion.is_automatic`)."""
+        """Whether the instance was last unloaded for being idle, rather than by a user."""
         return self._ledger.was_deleted_automatically(instance_id)
 
     def idle_seconds(self, instance_id: InstanceId) -> float | None:
@@ -261,7 +261,7 @@ class SeatService:
         ]
 
     def was_used(self, model_id: ModelId, since: float) -> bool:
-        """Whether a local seat of the model became ready or did work after `since`. Cut seats count too."""
+        """Whether a local seat of the model became ready or did work after `since`. Broken instances count too."""
         seats = self._ledger.running_seats()
         return any(seat.placement.model_id == model_id and seat.usage.used_at > since for seat in seats)
 
@@ -339,7 +339,7 @@ class SeatService:
 
     async def _refresh_counters(self) -> None:
         while True:
-            if self._this_node.own_card().blocked:  # a blocked path must expire on time, also on a dormant node
+            if self._this_node.own_card().blocked:  # even a dormant node must take expired `blocked` peers off its card
                 await sleep_to_tick(REPORT_SECONDS, REPORT_SECONDS)
             else:
                 await sleep_to_tick(REPORT_SECONDS)
@@ -350,14 +350,14 @@ class SeatService:
     def _changed(self) -> None:
         before, self._standby_count = self._standby_count, len(self._ledger.standbys())
         if self._standby_count < before:
-            # Wake, so that `Helping` updates the card now instead of at its next dormant poll.
+            # A standby or prefill helper has ended. Leave dormancy, so that the card shows this at once.
             self._this_node.dormancy.note_activity()
         self._announce()
         self._ledger_changes.notify()
         self.backups.ledger_changed()
 
     def _announce(self, *, counters: bool = False) -> None:
-        """Put the seats and the blocked nodes on the card if they have changed enough (`SeatAnnouncements`)."""
+        """Publish this node's seats, and the peers whose runners it cannot reach, if an announcement is due."""
         reports, now = self._ledger.reports(), trio.current_time()
         blocked = tuple(sorted(self._this_node.blocked_paths.blocked(now)))
         if self._announcements.is_due(reports, blocked, now, counters=counters):

@@ -25,7 +25,7 @@ from meshinfer.wire.runner_control import PrepareEngine
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
-"""Interval between checks of whether a spare may be started or kept.
+"""Interval between checks of whether a spare (pre-started, idle) runner process may be started or kept.
 
 A new seat does not wait for a check to free the spare's memory, because it takes over the spare.
 """
@@ -56,10 +56,10 @@ class SpareRunner:
         self._spare: Runner | None = None
         self._not_before = -math.inf
         self._engine = self._prepared = DEFAULT_ENGINE
-        """The engine of the next spare, and that of the present one."""
+        """The engine that the next spare runner will import, and the one that the current spare has imported."""
 
     async def take(self, engine: str = DEFAULT_ENGINE) -> Runner:
-        """Return the spare, or start a new runner for a seat of `engine`. Raises OSError if no process can be started."""
+        """Return the pre-started runner if it has imported `engine`, or else start a new one. May raise OSError."""
         spare, self._spare, self._engine = self._spare, None, engine
         self._not_before = trio.current_time() + REFILL_SECONDS
         if spare is not None and spare.is_alive and self._prepared == engine:
@@ -70,11 +70,11 @@ class SpareRunner:
         return await self._start()
 
     def discard(self) -> None:
-        """Mark the current spare as unusable, so that it gets no seat and the next check stops it."""
+        """Mark the pre-started runner as unusable, so that it gets no seat and the next check stops it."""
         self._prepared = ""
 
     async def run(self) -> None:
-        """Start and keep a spare whenever that is allowed."""
+        """Keep one idle runner process started whenever `may_start` and `may_keep` allow it, until cancelled."""
         try:
             while True:
                 await sleep_to_tick(LOOK_SECONDS)

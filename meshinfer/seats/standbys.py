@@ -46,9 +46,9 @@ from meshinfer.topology.placement import Placement, Seat
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
-"""Minimum interval between two reviews. The view of a large mesh can change twenty times a second."""
+"""Minimum interval between recomputing which seats this node backs up. A large mesh can change 20 times a second."""
 SETTLE_SECONDS = 5.0
-"""How long a seat must have served before its standby loads.
+"""How long a seat must have served before its backup node preloads the same layers in a standby runner.
 
 This gives priority to the first response, and to responses that a repair resumes.
 """
@@ -58,11 +58,11 @@ BACK_OFF_SECONDS = 60.0
 """Delay before restarting a standby that was evicted or failed. It doubles up to `LONGEST_BACK_OFF_SECONDS`."""
 LONGEST_BACK_OFF_SECONDS = 3600.0
 REPAIR_LOOK_SECONDS = 5.0
-"""Minimum interval between checks whether a seat could be repaired."""
+"""Minimum interval between checks of whether the remaining nodes could run the model if a seat's node were lost."""
 REPAIRABLE_SECONDS = 600.0
-"""How long a seat's KV cache is still replicated after a repair was last found to fit in memory.
+"""How long a seat's KV cache is still replicated after a failover was last found to fit in the mesh's memory.
 
-A repair may soon fit again, because other programs constantly allocate and free memory.
+A failover may soon fit again, because other programs constantly allocate and free memory.
 """
 BATTERY_SECONDS = 30.0
 MAX_BACKUPS = 64
@@ -71,14 +71,14 @@ MAX_BACKUPS = 64
 
 @dataclass(slots=True)
 class Backup:
-    """One seat for which this node is the backup."""
+    """Another node's seat that this node would take over in a failover, with the state of its standby runner."""
 
     placement: Placement
     epoch: int
     seat: Seat
     uses_blocks: bool
     seen_at: float
-    """When the backed-up seat's instance was last in the view."""
+    """When any live node last announced the instance of the backed-up seat."""
     not_before: float
     """The earliest time at which the standby for this seat may start. Infinite while this node runs the whole model."""
     is_serving: bool = True
@@ -88,8 +88,9 @@ class Backup:
     repairable_at: float = -math.inf
     """The last time a check found that the model could run without the seat's machine."""
     is_in_view: bool = True
-    """Whether the instance was in the view at the last review. A backup outlives its instance by `WARM_SECONDS`, counted
-    from the first review that misses it."""
+    """Whether any live node announced the seat's instance at the last check. If none does, this record is kept for
+    `WARM_SECONDS` after the first check that misses the instance.
+    """
 
     @property
     def is_futile(self) -> bool:
@@ -111,7 +112,7 @@ class Backup:
 def next_backups(
     before: Mapping[SeatKey, Backup], own_id: NodeId, instances: Sequence[Instance], topology: Topology, now: float
 ) -> dict[SeatKey, Backup]:
-    """Compute which seats this node backs up in a new view, indexed by the key of each seat's standby. Pure.
+    """Compute which seats this node backs up after the mesh has changed, by the key of each seat's standby. Pure.
 
     An instance's backups are reassigned only while it is ready, so a broken instance keeps them for its repair.
     """
@@ -119,8 +120,8 @@ def next_backups(
     states = {instance.instance_id: instance.state for instance in instances}
     for key, backup in before.items():
         if key.instance_id not in states:
-            # Keep the backup for a while: an instance that has lost all its nodes leaves the view, but the next request
-            # places it again.
+            # Keep the backup for a while. An instance that has lost all its nodes vanishes from gossip, but the next
+            # request places it again.
             seen_at = now if backup.is_in_view else backup.seen_at
             if backup.seat.node_id not in topology.by_id and now < seen_at + WARM_SECONDS:
                 found[key] = replace(backup, is_serving=False, is_in_view=False, seen_at=seen_at)
@@ -158,7 +159,7 @@ class Backups:
         self._perform = perform
         self._backups: dict[SeatKey, Backup] = {}
         self._back_off_deadlines: dict[SeatKey, float] = {}
-        """When each running back-off ends. `Backup.not_before` also holds short delays, which must not wake the mesh."""
+        """When each stopped standby may restart. Unlike the short delays in `not_before`, these wake a dormant node."""
         self._deciding = trio.Lock()
         self._changes = ChangeSignal()
         self._ledger_state: object = None
@@ -182,9 +183,9 @@ class Backups:
                     await self._keep_standbys()
 
     def ledger_changed(self) -> None:
-        """Call this after every change of the ledger.
+        """Re-evaluate the backups if this node's seats have changed. Call this after every change of `SeatLedger`.
 
-        Changes that only update a runner's counters trigger no review.
+        Changes that only update a runner's counters are ignored.
         """
         state = self._ledger.is_calm, [(seat.key, seat.role, seat.is_warm) for seat in self._ledger.running_seats()]
         if state != self._ledger_state:
@@ -192,7 +193,7 @@ class Backups:
             self._changes.notify()
 
     def announce(self) -> None:
-        """Put the backups on this node's card, with the state of their standbys."""
+        """Publish on this node's card which seats it backs up, and whether their standby runners are loaded."""
         standbys = self._ledger.standbys()
         reports = tuple(
             BackupReport(
@@ -226,7 +227,7 @@ class Backups:
             return backup.has_started
 
     async def _wait(self, watch: Watch, reviewed_at: float) -> None:
-        """Wait until the backups need a review.
+        """Wait for a change or a deadline that may affect which seats this node backs up, or their standbys.
 
         When an evicted standby may start again, a dormant node wakes, so that it measures its free memory first.
         """
@@ -242,7 +243,7 @@ class Backups:
             await wake_node(self._this_node)
 
     def _next_deadline(self, reviewed_at: float) -> float:
-        """The earliest deadline after the last review, or infinity if there is none."""
+        """The next time after `reviewed_at` at which a backup's timer expires, or infinity if none is running."""
         deadlines = [self._check_failed_at + REPAIR_LOOK_SECONDS]
         for backup in self._backups.values():
             if not backup.is_in_view:
@@ -251,12 +252,12 @@ class Backups:
                 deadlines.append(backup.checked_at + REPAIR_LOOK_SECONDS)
             if backup.is_serving and not backup.has_started:
                 deadlines.append(backup.not_before)
-                if self._is_measuring():  # no signal reports the end of the last speed probe
+                if self._is_measuring():  # poll, because nothing signals the end of the speed probes
                     deadlines.append(reviewed_at + LOOK_SECONDS)
         return min((each for each in deadlines if each > reviewed_at), default=math.inf)
 
     async def _watch_view(self) -> None:
-        """Request a review after each change. Stop standbys at once if this node's memory becomes too small for them."""
+        """Re-evaluate the backups after each mesh change. Stop standbys at once if they no longer fit in memory."""
         watch = self._this_node.mesh.changes()
         while True:
             await watch.changed()
@@ -290,7 +291,7 @@ class Backups:
         backup.checked_at = now
         try:
             card = (await this_node.model_cards.get(placement.model_id)).card
-        except MeshinferError:  # the model's holders do not reply
+        except MeshinferError:  # the nodes that store the model do not reply
             self._check_failed_at = now
             return
         nodes = topology.nodes, self.expected_cards(placement.model_id)
@@ -304,7 +305,7 @@ class Backups:
             on_battery = battery is not None and not battery.plugged_in
             if on_battery != self._this_node.own_card().on_battery:
                 self._this_node.announce(on_battery=on_battery)
-            # Request a review anyway, because deletions and waits for absent nodes expire without a signal.
+            # Re-evaluate the backups in any case: deletions and waits for absent nodes expire without a signal.
             self._changes.notify()
             await sleep_to_tick(BATTERY_SECONDS)
 
@@ -344,7 +345,7 @@ class Backups:
         return (
             backup.is_serving
             and not backup.has_started
-            # A model in disk failover needs the standby's memory to move back into RAM.
+            # A model that reads experts from disk after a failover needs this memory to move back into RAM.
             and not backup.placement.stands_in_for
             and now >= backup.not_before
             and self._ledger.is_calm
