@@ -11,21 +11,21 @@ from __future__ import annotations
 from meshinfer.base.ids import NodeId
 
 BLOCKED_SECONDS = 120.0
-"""How long a path is avoided after an unanswered dial.
+"""How long planners avoid connecting this node to a peer after a dial to that peer's runner went unanswered.
 
 Raising it excludes a node for longer even if it was merely too busy to reply. Lowering it makes more placements lose
 several seconds to the same firewall.
 """
 MAX_PATHS = 16
-"""Maximum length of `NodeCard.blocked`. If a node has more blocked paths, its network needs fixing."""
+"""Maximum number of peers that a card lists as having unreachable runners. With more, the network needs fixing."""
 
 
 class BlockedPaths:
-    """The blocked paths from this node. `now` is in seconds on a monotonic clock."""
+    """The peers whose runners recently left this node's dials unanswered. `now` is in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
         self._until: dict[NodeId, float] = {}
-        """When the path to each node stops counting as blocked. The most recently blocked node comes last."""
+        """Until when each peer's runners count as unreachable. The peer with the latest failed dial comes last."""
 
     def unanswered(self, node: NodeId, now: float) -> None:
         """Record that a runner of `node` was dialled and did not answer."""
@@ -35,7 +35,7 @@ class BlockedPaths:
             del self._until[next(iter(self._until))]
 
     def opened(self, node: NodeId) -> None:
-        """Record that a channel to `node` has opened."""
+        """Record that a channel to a runner of `node` has opened, which proves its runners reachable."""
         self._until.pop(node, None)
 
     def blocked(self, now: float) -> frozenset[NodeId]:

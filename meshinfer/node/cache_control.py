@@ -31,7 +31,7 @@ CLEAR_SECONDS = 20.0
 """Timeout for a node to clear its cache. Raising it keeps the user waiting longer for an unresponsive node."""
 
 CacheReports = dict[NodeId, CacheReport | MeshinferError]
-"""Each node's report, or the error from querying it."""
+"""Each node's report on its prefix cache, or the error from querying that node."""
 
 
 class CacheControl:
@@ -58,7 +58,7 @@ class CacheControl:
         this_node.transport.serve(CACHE, self._on_request)
 
     async def run(self) -> None:
-        """Adopt the cache rules published on all nodes' cards, until cancelled."""
+        """Apply the prefix cache's mesh-wide clears and on/off switch from all nodes' cards, until cancelled."""
         watch = self._this_node.mesh.changes()
         while True:
             await self._adopt(self._known_rules())
@@ -67,7 +67,7 @@ class CacheControl:
             await watch.changed()
 
     async def restore_from(self, directory: Path) -> None:
-        """Restore the cache rules that were set aside in `directory`, and make that mesh's KV blocks usable again."""
+        """After rejoining a mesh, restore its prefix cache rules from `directory`, and reuse its KV cache blocks."""
         await self._change(partial(self._privacy.restore, directory, self._this_node.mesh_ids()))
 
     async def reports(self, nodes: Collection[NodeId]) -> CacheReports:
@@ -109,10 +109,10 @@ class CacheControl:
         return await self._ask(tuple(self._this_node.mesh.topology().by_id), None, CLEAR_SECONDS)
 
     async def _adopt(self, rules: CacheRules, *, is_own: bool = False) -> None:
-        """Merge `rules` into this node's cache rules, and apply them.
+        """Merge `rules`, the prefix cache's mesh-wide clears and on/off switch, into this node's, and apply them.
 
-        Only this node's own rules may delete the KV cache blocks that are hidden because they belong to another mesh.
-        Another node's rules list every past clear of its mesh, and those do not concern these blocks.
+        KV cache blocks from an earlier mesh are hidden, and only a clear issued on this node (`is_own`) deletes them.
+        Another node's rules list every past clear of the present mesh, which do not concern those blocks.
         """
         if self._privacy.rules.merged(rules) != self._privacy.rules:
             await self._change(partial(self._privacy.adopt, rules, keeps_hidden=not is_own))

@@ -28,9 +28,9 @@ log = logging.getLogger(__name__)
 _POLL_SECONDS = 1.0
 _WAKING_POLL_SECONDS = 0.01
 _WAKE_SECONDS = 3.0
-"""Timeout for up-to-date cards after dormancy. It allows for a lost announcement, which is repeated after 2 s."""
+"""How long a woken node waits for up-to-date cards. It allows for a lost announcement, which is repeated after 2 s."""
 _MOST_NODES = 16
-"""A larger mesh stays awake, because every wake costs each node one announcement of every other node."""
+"""Largest mesh that goes dormant when idle. Each wake-up costs every node one announcement from every other node."""
 
 
 async def follow_activity(this_node: ThisNode, is_working: Callable[[], bool]) -> None:

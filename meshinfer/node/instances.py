@@ -43,7 +43,7 @@ stays missing, the other nodes mark their own seats as `cut`, which breaks the i
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One instance in its newest epoch."""
+    """The state of an instance (a model placed on nodes) in its newest epoch, as derived from the nodes' cards."""
 
     instance_id: InstanceId
     epoch: int
@@ -158,7 +158,7 @@ def keeping_order(instance: Instance) -> tuple[bool, int, bool, InstanceId]:
 
 
 def is_copy_of(copy: Placement, source: Placement) -> bool:
-    """Whether `copy` was added for speed, with the same weights as `source` and a greater `copy_depth`."""
+    """Whether `copy` is a replica that was added to `source` for speed: same weights, and a greater `copy_depth`."""
     is_same_model = (copy.model_id, copy.model_digest) == (source.model_id, source.model_digest)
     return is_same_model and not copy.is_fixed and copy.copy_depth > source.copy_depth
 
@@ -215,14 +215,14 @@ def _derive(
 
 
 def _serves(topology: Topology, instance_id: InstanceId, epoch: int, placement: Placement) -> bool:
-    """Whether all seats of a superseded placement are ready, and at least one has sessions."""
+    """Whether a placement still serves requests: all its seats are ready, and at least one has sessions."""
     reports = [report_of(topology, instance_id, epoch, placement, index) for index in range(len(placement.seats))]
     is_whole = all(report is not None and report.state == "ready" for report in reports)
     return is_whole and any(report is not None and report.sessions for report in reports)
 
 
 def is_ahead(report: SeatReport) -> bool:
-    """Whether a reported seat has the role `ahead`: it is loaded in advance for the next epoch."""
+    """Whether a reported seat only preloads its layers for the instance's next epoch."""
     return report.epoch == AHEAD
 
 
@@ -241,7 +241,7 @@ def report_of(
 
 
 STRANGER_SECONDS = 3.0
-"""Grace period before a node that was never seen counts as lost.
+"""Grace period before a node counts as lost if a placement names it but its own card has never arrived.
 
 It exceeds the 2 s interval at which a node sends its card to nodes that lack it. The grace period delays a necessary
 repair only if the planner joined after the node was lost.
@@ -265,7 +265,7 @@ class UnseenNodes:
         self._derived: tuple[Topology, AbstractSet[NodeId], tuple[Instance, ...]] | None = None
 
     def instances_in(self, topology: Topology, now: float) -> tuple[Instance, ...]:
-        """The instances in `topology`, given this grace period. Cached, because many tasks ask after each change."""
+        """Derive the instances, not counting yet unseen nodes as lost. Cached, as many tasks ask after each change."""
         strangers, last = self.strangers(topology, now), self._derived
         if last is None or last[0] is not topology or last[1] != strangers:
             last = self._derived = topology, strangers, instances(topology, strangers)
@@ -280,7 +280,7 @@ class UnseenNodes:
         return {node for node, named_at in self._strangers.items() if now < named_at + STRANGER_SECONDS}
 
     def next_wakeup(self, now: float) -> float:
-        """When the next grace period ends; infinite if none is running."""
+        """When the next node whose card has never arrived will count as lost; infinite if there is no such node."""
         lost_at = (named_at + STRANGER_SECONDS for named_at in self._strangers.values())
         return min((at for at in lost_at if at > now), default=math.inf)
 

@@ -44,7 +44,7 @@ def allow_runners(platform: str) -> str:
 
 
 def report_unanswered_dial(this_node: ThisNode, node: NodeId) -> None:
-    """Handle an unanswered dial to a runner of `node`. The path is marked as blocked if the agent stayed responsive."""
+    """Report an unanswered dial to a runner of `node`. If its agent responds, warn and have planners avoid the link."""
     if node in within_reach(this_node) - {this_node.node_id} and not this_node.was_away(node):
         log.warning(
             "%s: the agent is reachable, its runner is not. %s",

@@ -36,12 +36,12 @@ class Runner(Protocol):
 
     @property
     def listening(self) -> Listening | None:
-        """Where the runner accepts channels; None until it has reported that."""
+        """The port and TLS certificate with which the runner accepts channels; None until it has reported them."""
         ...
 
     @property
     def heard(self) -> trio.Event:
-        """Set when `listening` is known."""
+        """Set once the runner has reported the port on which it accepts channels (`listening`)."""
         ...
 
     async def send(self, message: AgentMessage) -> None:
@@ -59,7 +59,7 @@ class Runner(Protocol):
         ...
 
     async def listen(self, heard: Callable[[RunnerMessage], Awaitable[None]]) -> str:
-        """Pass every message to `heard` until the runner ends.
+        """Pass each of the runner's messages to `heard`, until the runner ends.
 
         Returns why it ended, with its last errors if it crashed.
         """

@@ -66,14 +66,14 @@ class OriginChannel(Protocol):
     async def send(self, record: OriginRecord) -> None: ...
 
     async def receive(self) -> RunnerRecord:
-        """The next record. Raises PeerLost when the channel is gone."""
+        """Wait for the runner's next message on this channel. Raises PeerLost when the channel is gone."""
         ...
 
     async def aclose(self) -> None: ...
 
 
 class _Member(Protocol):
-    """What the services use of `mesh.reports.MemberReport`."""
+    """Another node's membership state: the subset of `mesh.reports.MemberReport` that the agent's services read."""
 
     @property
     def node_id(self) -> NodeId: ...
@@ -84,7 +84,7 @@ class _Member(Protocol):
 
 
 class Mesh(Protocol):
-    """What the services use of `mesh.mesh.Mesh`, which describes each method."""
+    """The methods of `mesh.mesh.Mesh` that the agent's services may call. That class documents each one."""
 
     async def call(self, peer: NodeId, method: str, payload: bytes, timeout_seconds: float) -> bytes: ...
     def topology(self) -> Topology: ...
@@ -106,7 +106,7 @@ class Mesh(Protocol):
 
 @dataclass(frozen=True)
 class ThisNode:
-    """What the agent provides to all services."""
+    """The shared context of the agent's services: this node's settings, mesh, card, model files and runners."""
 
     settings: Settings
     transport: Transport
@@ -162,13 +162,13 @@ class ThisNode:
     read_battery: Callable[[], Battery | None] = lambda: None
     """Reads the battery's state, or returns None if there is no battery. It blocks."""
     is_removed: Callable[[NodeId], bool] = lambda _node: False
-    """Whether a node has been removed from the mesh's roster."""
+    """Returns whether a user has removed the given node from the mesh."""
     earlier_mesh_ids: tuple[str, ...] = ()
-    """The ids that this mesh had before nodes were removed from it."""
+    """The mesh's earlier ids. Each removal of a node changes the mesh key, from which the id is derived."""
     has_same_vocabulary: Callable[[ModelId, ModelId], Awaitable[bool]] | None = None
     """Fetches and compares the tokenizers of two models. Raises as `model_path` does."""
     dormancy: Dormancy = field(default_factory=Dormancy)
-    """This node's dormancy state. It slows only the polls of tasks started under `base.ticks.begin_ticks(dormancy)`."""
+    """Slows the polls of tasks that were started under `base.ticks.begin_ticks(dormancy)` while the mesh is idle."""
 
     async def seat_path(
         self,
@@ -286,20 +286,20 @@ class ThisNode:
         return elect(model_id, self.staying())[:1] == (self.node_id,)
 
     def pinned(self) -> frozenset[ModelId]:
-        """Models that any live node pins."""
+        """The models that any live node has pinned, so that they stay loaded."""
         return pinned_in(self.mesh.topology())
 
     def instances(self) -> tuple[Instance, ...]:
         return self.unseen_nodes.instances_in(self.mesh.topology(), trio.current_time())
 
     async def until_placed(self) -> None:
-        """Wait until the view has an instance. Polling loops call this to sleep while no model is placed."""
+        """Wait until any live node has a seat. Polling loops call this to sleep while no model is placed."""
         watch = self.mesh.changes()
         while not any(card.seats for card in self.mesh.topology().nodes):
             await watch.changed()
 
     def instance(self, instance_id: InstanceId, epoch: int | None = None) -> Instance | None:
-        """The instance in its newest epoch. None if it is not in the view, or if that is not the given `epoch`."""
+        """The instance in its newest epoch. None if no live node announces it, or if a given `epoch` differs."""
         found = next((each for each in self.instances() if each.instance_id == instance_id), None)
         return found if found and epoch in {None, found.epoch} else None
 

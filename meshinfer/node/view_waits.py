@@ -13,9 +13,9 @@ from meshinfer.node.this_node import Mesh
 async def wait_for_view(
     mesh: Mesh, is_so: Callable[[], bool], seconds: float, recheck_seconds: float = math.inf
 ) -> None:
-    """Return once `is_so()`, or after `seconds`. It is checked at once, and after each change of the view.
+    """Wait until `is_so()` is true, for at most `seconds`. It is checked at once, and after each topology change.
 
-    Set `recheck_seconds` if `is_so` depends on counters, unresponsive nodes or time, which trigger no view change.
+    Set `recheck_seconds` if `is_so` depends on counters, unresponsive nodes or time, which signal no such change.
     """
     watch = mesh.changes()
     with trio.move_on_after(seconds):

@@ -43,7 +43,7 @@ def read_log(home: Path, query: LogQuery, *, is_for_owner: bool = False) -> LogP
     """The entries that `query` selects. They are redacted unless `is_for_owner`. Blocks on disk I/O."""
     lines = list(_lines(home))
     last = lines[-1].entry.number if lines else 0
-    after = query.after if query.after <= last else 0  # the log was deleted meanwhile
+    after = query.after if query.after <= last else 0  # start over if the log was deleted since the last query
     entries = [
         replace(line.entry, text=line.whole) if is_for_owner and line.whole else line.entry
         for line in lines
@@ -132,7 +132,7 @@ class _LogFile(RotatingFileHandler):
         return msgspec.json.encode(_Line(entry, "" if whole == shared else whole)).decode()
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802
-        """Drop the message. The disk is probably full, and the agent's own output still has it."""
+        """Ignore a failed write to the log file. The disk is probably full, and the agent still prints the message."""
 
 
 def _cut(text: str) -> str:

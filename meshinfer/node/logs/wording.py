@@ -53,12 +53,12 @@ _LEFT_OUT = "<private>"
 
 
 def is_for_people(record: logging.LogRecord) -> bool:
-    """Whether this message is shown without `--verbose`."""
+    """Whether this log record is shown to users even without `--verbose`."""
     return record.levelno >= logging.WARNING or record.name in _NEWS
 
 
 def shared_text(record: logging.LogRecord) -> str:
-    """The message without anything that a client, a document or a stranger may have put into it."""
+    """The log message, redacted for other nodes and bug reports: without text from clients, documents or strangers."""
     if record.name.startswith(_IMPERSONAL) and record.name != _RELAYING:
         text = record.getMessage()
     else:

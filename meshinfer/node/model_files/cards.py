@@ -73,7 +73,7 @@ class ModelCards:
         for card in staying:
             if newest is None or (own := versions.get(card.node_id)) is None or card.node_id not in holders:
                 continue
-            # Skip a node that has the same weights with an old template.
+            # Skip a node that has the newest weights but other outdated files, such as an old chat template.
             if own.digest == newest.digest and own.files != newest.files:
                 del holders[card.node_id]
                 continue

@@ -59,9 +59,9 @@ log = logging.getLogger(__name__)
 LOOK_SECONDS = 5.0
 """How often a backup node checks which layers it should copy for a failover."""
 RETRY_SECONDS = 300.0
-"""Delay before retrying a failed copy of spare layers. It is long, because the usual cause is a full disk."""
+"""Delay before retrying a failed copy of layers for failover. It is long, because the usual cause is a full disk."""
 _STOP_POLL_SECONDS = 0.5
-"""How often a running copy of spare layers checks for a pause or a deletion. A delete request waits for it to stop."""
+"""How often a copy of layers for failover polls for a paused node or a deleted model. A deletion waits for this."""
 
 ChoosePieces = Callable[[PieceIndex], Sequence[Piece]]
 
@@ -180,13 +180,13 @@ class ModelFiles:
         await self._pull(model_id, progress)
 
     async def claim(self, model_id: ModelId) -> None:
-        """Mark a stored model as pulled by a user, so that it no longer counts as an automatic copy."""
+        """Mark a stored model as pulled by a user, rather than copied automatically for a seat."""
         await trio.to_thread.run_sync(self._store.claim, model_id)
 
     async def describe_found(self, model_id: ModelId) -> FoundDescription | None:
         """Read the card and text files of a model in another program's store, without importing it.
 
-        Raises like `get`.
+        Raises the same errors as `get`.
         """
         async with self._fetching_texts.hold(model_id):
             watch = cancellable(ProgressObserver())
@@ -246,7 +246,7 @@ class ModelFiles:
         try:  # do not take the `_fetching` lock: a seat must not wait for a pull of the whole model
             part = await self._fetch_pieces(info, lambda index: index.common, for_rank=ranks > 1)
         except NotShared as error:
-            # A whole copy is no fallback here, because the store already holds another version of the model.
+            # Do not fall back to copying the whole model if the store already holds another version of it.
             if held is not None:
                 raise
             log.warning("%s: copying all of the model", error)
@@ -258,7 +258,7 @@ class ModelFiles:
             except MeshinferError as error:
                 if needed is choose:
                     raise
-                # Retry without the vision encoder: parts stored by an earlier release lack it, but can still serve
+                # Retry without the vision encoder: partial copies from an earlier release lack it, but can still serve
                 # text.
                 part = await self._fetch_pieces(info, choose, note, for_rank=ranks > 1)
                 log.warning("the vision encoder of %s cannot be fetched: %s", model_id, error)
@@ -311,10 +311,10 @@ class ModelFiles:
             log.warning("the MTP head of %s cannot be fetched: %s", placement.model_id, error)
 
     async def take_share(self, request: ShareRequest, source: NodeId) -> tuple[str, ...]:
-        """Store this node's share of a model that is being spread over the mesh, as far as its pieces are available.
+        """Store this node's layers of a model that is being distributed, as far as their pieces are available yet.
 
-        Return the names of the files from which pieces are still missing. `source` is the node that spreads the model,
-        which may be this node. Raises the same errors as `path`.
+        Return the names of the files from which pieces are still missing. `source` is the node that distributes the
+        model, which may be this node. Raises the same errors as `path`.
         """
         info, start, end = request.info, request.start, request.end
         model_id, digest = info.card.model_id, info.card.digest
@@ -337,8 +337,8 @@ class ModelFiles:
 
     async def text_directory(self, model_id: ModelId) -> Path:
         """The directory with the model's tokenizer, template and generation config. Raises as `path` does."""
-        # Apply pending corrections to the stored model, because the start-up pass (`models.renewal`) may not have
-        # reached it yet.
+        # Regenerate a config or tokenizer that an earlier release derived wrongly, because the start-up pass
+        # (`models.renewal`) may not have reached this model yet.
         if model_id not in self._corrected:
             # Ignore failures here, because the start-up pass over the stored models reports them.
             with suppress(MeshinferError, OSError):
@@ -368,7 +368,7 @@ class ModelFiles:
         if held is not None and held.files == info.files:
             directory = await trio.to_thread.run_sync(self._store.path, model_id)
         else:
-            # A separate lock, because `_fetching` is held while a whole model is copied.
+            # Tokenizer fetches have their own lock, so that they never wait for the copy of a whole model.
             async with self._fetching_texts.hold(model_id):
                 is_only_here = self._holders(info)() == [self._node_id]
                 directory = await self._text_cache.fetch(info, self._read_here if is_only_here else self._reader(info))
@@ -495,7 +495,7 @@ async def keep_spare_copies(
     missing: Callable[[Placement], Awaitable[Sequence[tuple[int, int]]]],
     is_being_deleted: Callable[[ModelId], bool],
 ) -> None:
-    """Keep a second copy of the files that a repair would need, until cancelled.
+    """Keep a second copy of the model files that a failover would need, until cancelled.
 
     A node fetches only the layers that it runs, and often no other node has those. So when an instance serves, the
     backup of each stage (`planning.failover.replicas`) copies its files. If the stage's node is lost, the repair loads
@@ -516,7 +516,7 @@ async def keep_spare_copies(
             with trio.move_on_after(LOOK_SECONDS):
                 await wait_until(lambda: not may_copy(placement), _STOP_POLL_SECONDS)
             is_wanted = any(first < end and start < last for first, last in await wanted(placement))
-            # Do not cancel once the layers have arrived: the MTP head is copied after them.
+            # Do not cancel a copy whose layers have all arrived: it may still have to fetch the MTP head.
             if not is_wanted and not has_files(
                 this_node.mesh.topology().by_id[this_node.node_id], placement, start, end
             ):

@@ -34,9 +34,9 @@ from meshinfer.wire.messages import HUB_MODEL, HubModel, ModelInfoRequest
 
 REMEMBERED_MODELS = 64
 FRESH_SECONDS = 60.0
-"""How long a description is cached before the hub is checked for a newer revision."""
+"""How long a Hugging Face model's description is cached before the hub is checked for a newer revision."""
 HEAD_START_SECONDS = 5.0
-"""Delay before a hedged request goes to the next node. A reply usually takes 3 to 10 s."""
+"""Delay before also asking the next node to look a model up on Hugging Face. A reply usually takes 3 to 10 s."""
 NODES_ASKED = 8
 ANSWER_SECONDS = 50.0
 """Timeout for another node to describe a hub model.
@@ -47,7 +47,7 @@ DESCRIPTIONS_AT_ONCE = 2
 """Maximum number of models described concurrently. Each description runs an engine process, which takes 300 MB."""
 
 DescribeOnHub = Callable[[ModelId, ProgressObserver, HubModel | None], HubModel]
-"""The signature of `models.sources.hub_headers.describe_on_hub`, which tests can replace with a fake."""
+"""Describes a model on Hugging Face without downloading its weights (`hub_headers.describe_on_hub`, or a fake)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class HubModels:
 
     async def get_or_estimate(self, model_id: ModelId) -> FoundOnHub:
         """Like `get`, but fall back to the model card in the built-in catalogue if no node reaches the hub."""
-        # Reuse a recent fallback: one plan calls this many times, and each failed hub lookup can take seconds.
+        # Reuse a recent catalogue card: one plan calls this many times, and each failed hub lookup can take seconds.
         if (known := self._estimates.get(model_id)) and trio.current_time() < known.asked_at + FRESH_SECONDS:
             return known
         try:

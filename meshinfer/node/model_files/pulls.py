@@ -35,7 +35,7 @@ CALL_SECONDS = 10.0
 
 
 class Transfer:
-    """A transfer of a model's files to this node."""
+    """Tracks the progress and rate of one transfer of a model's files to this node."""
 
     def __init__(self, model_id: ModelId) -> None:
         self.model_id = model_id
@@ -51,7 +51,7 @@ class Transfer:
 
     @property
     def step(self) -> Progress:
-        """The current step, with byte counts for that step alone."""
+        """Progress of the transfer's current step, such as verifying, with byte counts for that step alone."""
         return self._meter.step
 
     @property
@@ -77,7 +77,7 @@ _T = TypeVar("_T", bound=Transfer)
 
 
 class Transfers:
-    """All transfers to this node that run in its agent."""
+    """Lists the running transfers of model files to this node, so that its card can show their progress."""
 
     def __init__(self) -> None:
         self._running: list[Transfer] = []
@@ -106,10 +106,10 @@ class Pull(Transfer):
     def __init__(self, model_id: ModelId, *, spreads: bool) -> None:
         super().__init__(model_id)
         self.spreads = spreads
-        """Whether each node receives only its share of the model. Otherwise this node receives all of it."""
+        """Whether each node receives only the layers that it would run. Otherwise this node gets the whole model."""
         self.error: MeshinferError | None = None
         self.notes: list[str] = []
-        """Messages for the user about which form of the model is downloaded."""
+        """Messages for the user about which format (MLX or GGUF) and quantisation of the model is downloaded."""
         self.fallback_id: ModelId | None = None
         self.afterwards: list[Callable[[ModelId], Awaitable[None]]] = []
         """Callbacks that run once the model is stored, before the pull ends."""
@@ -151,7 +151,7 @@ class Pulls(TaskHost):
     ) -> Pull:
         """Start a pull of `model_id`, or return the running one. With `spread`, each node stores only its layers.
 
-        `chosen` says why `model_id` was chosen among the forms of a model.
+        `chosen` says why `model_id` was chosen among the model's formats and quantisations.
 
         Raises:
             NodeLeaving: this node is shutting down.

@@ -24,7 +24,7 @@ POLL_SECONDS = 1.0
 _GOSSIP_SECONDS = 8.0
 """Maximum gossip delay for another node's progress report, or for the announcement of a finished download."""
 _OUTAGE_SECONDS = 60.0
-"""How long to wait for a downloading node that has lost the hub.
+"""How long this node waits for another node's download of the model while that node cannot reach Hugging Face.
 
 Lowering it makes a short outage start a second download.
 """
@@ -90,7 +90,7 @@ class SingleDownload:
             await trio.sleep(POLL_SECONDS)
 
     async def _lead(self, model_id: ModelId, progress: Callable[[Progress], None], *, breaks_ties: bool) -> bool:
-        """Get the model. Returns False if that was cancelled in favour of another laptop's download."""
+        """Download the model. Returns False if that was cancelled in favour of another laptop's download."""
         own = Transfer(model_id)
 
         def note(moment: Progress) -> None:

@@ -63,7 +63,7 @@ ANSWER_SECONDS = 30.0
 KEEP_SECONDS = 3 * ANSWER_SECONDS
 """How long a node keeps the result of fetching its layers, so that the distributing node can poll for it."""
 FILES_AT_ONCE = 4
-"""Maximum files staged at once, equal to the number of parallel downloads.
+"""Maximum files that one round downloads before distributing them, equal to the number of parallel downloads.
 
 Fewer would not saturate a fast connection to the hub.
 """
@@ -77,11 +77,11 @@ ANNOUNCE_SECONDS = 10.0
 LOOK_SECONDS = 0.2
 RETRY_SECONDS = 2.0
 TRIES = 3
-"""Maximum attempts at spreading a model, and maximum consecutive failed calls to one node."""
+"""Maximum attempts at distributing a model's layers, and maximum consecutive failed calls to one node."""
 
 _Result = TypeVar("_Result")
 Take = Callable[[ShareRequest, NodeId], Awaitable[tuple[str, ...]]]
-"""The signature of `ModelFiles.take_share`."""
+"""Stores this node's layers of a model, and returns the files still missing (`ModelFiles.take_share`)."""
 ReportProgress = Callable[[Progress], None]
 ShowPreview = Callable[[ModelId, Workload, Constraints], Awaitable[Preview]]
 
@@ -132,7 +132,7 @@ class Spreading:
         is_outdated = False
         if held := await trio.to_thread.run_sync(self._store.info, model_id):
             if held.repository:
-                await self._get_whole(model_id, report)  # checks for a newer revision
+                await self._get_whole(model_id, report)  # pulling a stored model checks for a newer revision
             else:
                 await self._wait_announced_here(held.card)  # this node may not have announced a newly stored model yet
         elif in_mesh := await self._info_in_mesh(model_id):
@@ -140,7 +140,7 @@ class Spreading:
         else:
             found = await trio.to_thread.run_sync(find_model, model_id)
             if "/" not in model_id or (found and not found.is_hub_snapshot):
-                await self._get_whole(model_id, report)  # from a package index, or from another program's store
+                await self._get_whole(model_id, report)  # the source is a package index or another program's store
         full = frozenset[NodeId]()
         why: MeshinferError = PeerLost(
             f"nodes keep joining and leaving while {model_id} is spread", do="pull again to continue"
@@ -310,7 +310,7 @@ class Spreading:
         """Download and distribute a model in rounds. Returns its description, or None if it must be pulled whole."""
         names: tuple[str, ...] = ()
         planned: list[tuple[str, ...]] = []
-        """The next rounds to stage. Each is a group of files, or one byte window of a large file."""
+        """The next download rounds. Each is a group of files, or one byte range of a large file."""
         missing_before: frozenset[str] | None = None
         done = reached = total = 0
         has_weights = False
@@ -362,7 +362,7 @@ class Spreading:
         free = free_for_models(self._store.root) + sum(path.stat().st_size for path in begun if path.is_file())
         names, left = [missing[0].name], free // 2 - missing[0].size_bytes
         if left < 0 and is_gguf_weights(missing[0].name):
-            # Use only a quarter of the free space, because this node's own share grows meanwhile.
+            # Use only a quarter of the free space, because this node also stores its own layers meanwhile.
             return [(window,) for window in windows_of(index, missing[0].name, min(free // 4, WINDOW_BYTES))]
         for file in missing[1:FILES_AT_ONCE]:
             left -= file.size_bytes
@@ -435,7 +435,7 @@ class Spreading:
             failures = 0
 
     async def _keep_only_share(self, info: ModelInfo) -> None:
-        """Delete this node's complete copy of a model that has been spread, and wait until that is announced."""
+        """Delete this node's complete copy of a distributed model, and wait until its card shows the deletion."""
         model_id, digest = info.card.model_id, info.card.digest
         held = await trio.to_thread.run_sync(self._store.info, model_id)
         if held is None or held.card.digest != digest:
@@ -476,7 +476,6 @@ class Shares:
         transport.serve(TAKE_SHARE, self._on_request)
 
     async def run(self) -> None:
-        """Fetch shares until cancelled."""
         async with trio.open_nursery() as nursery:
             async for request, peer, taking in self._to_run:
                 nursery.start_soon(self._run, request, peer, taking)

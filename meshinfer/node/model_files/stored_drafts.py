@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 CARDS_SECONDS = 0.5
 """How long a model load waits for peers to send the model cards of possible drafts. A reply takes milliseconds."""
 COMPARE_SECONDS = 3.0
-"""How long a load waits for a vocabulary comparison, counted from the comparison's start. One takes 1 to 2 s."""
+"""How long a load waits for draft and target vocabularies to be compared, from the start. That takes 1 to 2 s."""
 RETRY_SECONDS = 300.0
 
 
@@ -43,7 +43,7 @@ class _Comparison:
 
 
 class StoredDrafts:
-    """The possible draft models in this node's view. Comparisons run in `nursery`."""
+    """Finds stored draft models for speculative decoding. Their vocabularies are compared by tasks in `nursery`."""
 
     def __init__(self, this_node: ThisNode, nursery: trio.Nursery) -> None:
         self._node, self._nursery = this_node, nursery

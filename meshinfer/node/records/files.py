@@ -26,7 +26,7 @@ _KEYS_MESH_FILE = "client-keys-mesh"
 _RECEIVED_SUFFIX = ".received"
 """Suffix of an empty file that marks a user-created model as made by another laptop."""
 _PRIVATE_PREFIX = "private-"
-"""File name prefix of private records. It hides them from releases up to 0.9.0, which would replicate them."""
+"""File name prefix of private models' records. It hides them from releases up to 0.9.0, which would replicate them."""
 
 
 def read_records(home: Path) -> list[ModelRecord]:
@@ -54,7 +54,7 @@ def write_records(home: Path, records: Iterable[ModelRecord], *, is_received: bo
 
 
 def was_received(home: Path, record: ModelRecord) -> bool:
-    """Whether another laptop has made this version of a user-created model. Blocks."""
+    """Whether this version of a user-defined model was created on another laptop. Blocks."""
     return _path_of(home, record).with_suffix(_RECEIVED_SUFFIX).exists()
 
 
@@ -82,7 +82,7 @@ def leave_records(home: Path, kept_models: Container[str]) -> list[Path]:
             staying += (path := _path_of(home, record)), path.with_suffix(_RECEIVED_SUFFIX)
         copy = replace(record, kind=PRIVATE)
         if record.kind == OWN and record.model_id and not was_received(home, record) and copy.identity not in private:
-            with suppress(OSError):  # if the copy fails, the old mesh's records still have the model
+            with suppress(OSError):  # a failed write loses nothing: the old mesh's records keep the model
                 write_records(home, [copy])
     return staying
 

@@ -67,7 +67,7 @@ class ModelRegistry:
         is neither stored nor replicated.
         """
         self.compare_found: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """Brings `found_namesakes` up to date."""
+        """Rechecks which local Ollama models have the id of a different model in the mesh (`found_namesakes`)."""
         self.clocks_ahead_ms: dict[NodeId, int] = {}
         """How far other nodes' clocks were ahead of this node's at the last fetch of records, oldest reading first."""
 
@@ -87,17 +87,17 @@ class ModelRegistry:
 
     @property
     def is_agreed(self) -> bool:
-        """Whether all nodes in the view have the same records."""
+        """Whether all live nodes have the same replicated records as this node."""
         return True
 
     async def agreed(self) -> None:
-        """Wait until `is_agreed`, or for `AGREE_SECONDS`."""
+        """Wait until all live nodes have the same records, for at most `AGREE_SECONDS`."""
 
     def find(self, kind: str, key: str) -> ModelRecord | None:
         return self._by_identity.get(ModelRecord(kind, key).identity)
 
     async def made_elsewhere(self, name: str) -> ModelRecord | None:
-        """The shared model of this name, if another laptop has made it."""
+        """The record of the user-defined model `name` if another laptop created it, otherwise None."""
         del name
         return None
 
@@ -250,7 +250,7 @@ class ReplicatedRegistry(ModelRegistry):
             request = encode(RecordsRequest(tuple(self._by_digest)[:MAX_KNOWN_RECORDS], after))
             asked_at = time.time()
             reply = decode(RecordsReply, await self._this_node.mesh.call(node, RECORDS, request, timeout_seconds))
-            if abs(time.time() - asked_at) < timeout_seconds:  # otherwise this node was suspended during the call
+            if abs(time.time() - asked_at) < timeout_seconds:  # a suspend would skew the clock offsets
                 self._note_clocks(node, reply.clocks)
             await self._keep_replaced(reply.records)
             await self._merge((each for each in reply.records if each.kind != PRIVATE), is_received=True)
@@ -259,7 +259,7 @@ class ReplicatedRegistry(ModelRegistry):
             after = reply.continues_after
 
     async def _keep_replaced(self, received: Iterable[ModelRecord]) -> None:
-        """Make a model of this laptop private if another laptop has deleted it, or has given its name to a different one."""
+        """Keep a private copy of a model defined on this laptop if another laptop has deleted or replaced it."""
         for theirs in self._newer(received).values():
             if theirs.kind != OWN or not (theirs.model_id or theirs.label == BY_OTHER):
                 continue
