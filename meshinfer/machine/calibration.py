@@ -20,7 +20,7 @@ from meshinfer.topology.speed import NodeSpeed
 
 GREATEST_FACTOR = 4.0
 LEAST_STEPS = 32
-"""Steps to observe for a kind of weights before its factor applies.
+"""Decode steps to observe for a weight format before they are used to correct the speed probe's result.
 
 A runner's first steps are slow because of lazy initialisation.
 """
@@ -30,7 +30,7 @@ MOST_STEPS = 2000.0
 Raising it makes the calibration factor adapt more slowly.
 """
 HALF_LIFE_SECONDS = 900.0
-"""Half-life of past measurements. A laptop may heat up, be unplugged or be moved within a quarter of an hour."""
+"""Half-life of past step times in the speed calibration. A laptop may heat up, be unplugged or move in 15 minutes."""
 KINDS_LIMIT = 16
 """Maximum number of weight formats to calibrate, equal to the number of speeds that a node's card can hold."""
 _PREFILL_RATES = ("flops_per_second", "attention_flops_per_second", "pass_bytes_per_second")
@@ -41,13 +41,13 @@ class _Evidence:
     steps: int
     """Total number of decode steps observed, without decay."""
     weight: float
-    """Weight of `log_ratio` at time `at`, in steps."""
+    """How many decode steps the mean `log_ratio` represents at the time `at`, after decay."""
     log_ratio: float
     at: float
 
 
 class Calibration:
-    """Tracks the ratio of measured to predicted step time for each kind of weights."""
+    """Tracks the ratio of measured to predicted decode step time for each weight format."""
 
     def __init__(self) -> None:
         self._evidence: dict[str, _Evidence] = {}
@@ -76,7 +76,7 @@ class Calibration:
         self._evidence[kind] = _Evidence(past.steps + steps, weight, mean, max(now, past.at))
 
     def factor(self, kind: str) -> float:
-        """Factor for times: 2 means that real steps take twice as long as predicted. 1 until there are enough steps."""
+        """Measured divided by predicted step time for the weight format `kind`. 1 until enough steps were seen."""
         known = self._evidence.get(kind)
         return exp(known.log_ratio) if known and known.steps >= LEAST_STEPS else 1.0
 

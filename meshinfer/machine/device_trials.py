@@ -32,7 +32,7 @@ from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 log = logging.getLogger(__name__)
 
 TRIAL_SECONDS = 300.0
-"""Timeout of a device trial.
+"""Timeout of a device's self-test (its *trial*), which runs tiny models and checks the results.
 
 It is long because a driver may have to compile all its kernels first, possibly on a busy machine. The node serves with
 its other devices meanwhile.
@@ -47,7 +47,7 @@ They grow, because each retry of a faulty GPU costs a failover.
 
 @dataclass(frozen=True, slots=True)
 class TriedDevice:
-    """Identifies what a trial tests: one device with one build of an engine."""
+    """Identifies the subject of a GPU self-test: one device with one build of an engine."""
 
     engine: str
     device_id: str
@@ -62,12 +62,12 @@ class TriedDevice:
 
 @dataclass(frozen=True, slots=True)
 class TrialVerdict:
-    """Whether a device works."""
+    """The stored result of a device's self-test, or its ban after a fault in use."""
 
     device: TriedDevice
     drivers: str
     failure: str = ""
-    """How the device failed, or empty if it works."""
+    """The error of the device's failed self-test or fault in use, or empty if the device works."""
     expires_at: float = 0.0
     """Unix time at which the verdict expires, or 0 for never."""
 
@@ -83,7 +83,7 @@ class TrialVerdict:
 
 
 class DeviceTrials:
-    """Stores the verdicts of device trials in an agent's home. All methods block briefly."""
+    """Stores the devices' self-test results and bans in an agent's home directory. All methods block briefly."""
 
     def __init__(
         self, home: Path, drivers: Callable[[], str] = driver_versions, clock: Callable[[], float] = time.time
@@ -93,7 +93,7 @@ class DeviceTrials:
         self._unsaved: dict[TriedDevice, TrialVerdict] = {}
 
     def verdict(self, device: TriedDevice) -> TrialVerdict | None:
-        """Return the device's current verdict, or None if it needs a trial."""
+        """Return the device's stored test result or ban, or None if the device must be tested."""
         found = self._unsaved.get(device) or self._read(self._path(device))
         if found and self._has_ended(found):
             with suppress(OSError):
@@ -105,7 +105,7 @@ class DeviceTrials:
         return found if (found := self.verdict(device)) and found.failure else None
 
     def all(self) -> list[TrialVerdict]:
-        """All unexpired verdicts that were made with the current GPU drivers, for any build of the engines."""
+        """All unexpired test results and bans that were recorded with the current GPU drivers, for any engine build."""
         found = [*map(self._read, sorted(self._directory.glob("*.json"))), *self._unsaved.values()]
         return [each for each in found if each and not self._has_ended(each)]
 
@@ -133,7 +133,7 @@ class DeviceTrials:
         return verdict
 
     def forget(self, device: TriedDevice) -> None:
-        """Delete a device's verdict, so that a running agent tests the device again. Raises OSError."""
+        """Delete a device's test result or ban, so that a running agent tests the device again. Raises OSError."""
         self._unsaved.pop(device, None)
         self._path(device).unlink(missing_ok=True)
 
@@ -150,7 +150,7 @@ class DeviceTrials:
 
 
 def drivers_digest(drivers: str) -> str:
-    """A digest of the GPU drivers and the engines' versions. A device's verdict is valid only while it is unchanged."""
+    """A digest of the GPU drivers' and engines' versions. Stored GPU test results are void once it changes."""
     return digest_hex(f"{drivers} {metadata.version('mlx')} {LLAMA_VERSION}".encode())
 
 

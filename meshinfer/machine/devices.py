@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
 ANSWER_SECONDS = 60.0
-"""Time limit for listing the devices. It takes about a second, and a few more for each GPU that sleeps."""
+"""Time limit for listing llama.cpp's devices. It takes about a second, and a few more for each GPU that sleeps."""
 START_SECONDS = 20.0
 """How long the agent waits for the device list before it serves requests.
 
@@ -60,9 +60,9 @@ _RETRIES = Backoff(30.0)
 The delay doubles, because a broken driver stays broken.
 """
 _TRIALS_SECONDS = 15.0
-"""How long to wait for GPU trials before announcing any device.
+"""How long to wait for the GPUs' self-tests before announcing any of llama.cpp's devices.
 
-A model that is loaded before a GPU's trial ends does not use that GPU.
+A model that is loaded before a GPU's test ends does not use that GPU.
 """
 RAM_SECONDS = 20.0
 """Interval for reading the free RAM on nodes whose main memory pool is a GPU's."""
@@ -129,7 +129,6 @@ class DevicePorts:
 
     card: Callable[[], NodeCard]
     announce: CardUpdate
-    """Updates and publishes fields of this node's card."""
     rules: Callable[[], DeviceRules]
     measure: Callable[[Device, str], Awaitable[None]]
     """Measures a device with the given llama.cpp build and publishes its speeds on the card, until cancelled."""
@@ -138,7 +137,7 @@ class DevicePorts:
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
     """Returns the total RAM and the part available to runners. Like `rules` and `build`, it blocks."""
     trials: DeviceTrials | None = None
-    """The stored verdicts of device trials. With None, all devices count as working."""
+    """The stored results of the devices' self-tests. With None, all devices count as working."""
     run_trial: Callable[[str], Awaitable[str]] = run_trial
 
 
@@ -149,7 +148,7 @@ class NodeDevices:
         self._settings, self._ports = settings, ports
         self._build = ""
         self._chosen: tuple[Device, ...] = ()
-        """The devices that the node would offer if all worked."""
+        """The llama.cpp devices that this node would offer to planners if all of them passed their self-tests."""
         self._working: dict[str, trio.CancelScope] = {}
         """For each working device, the cancel scope of the task that offers it and measures its speed."""
         self._warnings: dict[str, MeshinferError] = {}
@@ -186,7 +185,7 @@ class NodeDevices:
         )
 
     def tried(self, device_id: str) -> TriedDevice | None:
-        """Return the key under which a device's trial verdict is stored, or None if this build has no such device."""
+        """The key under which a device's self-test result is stored, or None if llama.cpp lists no such device."""
         return next(
             (TriedDevice.of_llama(each, self._build) for each in self._chosen if each.device_id == device_id), None
         )
@@ -222,7 +221,7 @@ class NodeDevices:
         return all(each.device_id in {*self._working, *self._warnings} for each in self._chosen)
 
     async def _offer(self, device: Device) -> None:
-        """Wait until a device passes its trial, then publish it and measure its speed. Start over if it is banned."""
+        """Wait until a device passes its self-test, then publish it and measure its speed. A ban restarts this."""
         while True:
             if self._ports.trials:
                 await self._wait_until_working(device, self._ports.trials)
@@ -259,7 +258,7 @@ class NodeDevices:
             self._announce()
 
     async def _read_mlx_failures(self) -> None:
-        """Load warnings for GPUs that failed in MLX, including additional GPUs whose nodes have since left."""
+        """Load the warnings for this machine's GPUs that failed in MLX, even if their own nodes have since left."""
         verdicts = await trio.to_thread.run_sync(self._ports.trials.all) if self._ports.trials else []
         self._mlx_warnings = [each.warning for each in verdicts if each.failure and each.device.engine != LLAMA_ENGINE]
 

@@ -45,7 +45,7 @@ class DiskRates:
     """The content of `disk-speed.json`."""
 
     place: str
-    """Identifies the directory that was measured."""
+    """A digest of the model store's resolved path, so that a moved store is measured again."""
     mapped_bytes_per_second: Annotated[float, finite(0)] = 0.0
     read_bytes_per_second: Annotated[float, finite(0)] = 0.0
     measurements: Annotated[int, at_least(0)] = 0
@@ -63,7 +63,6 @@ class DiskProbe:
     home: Path
     store_root: Path
     announce: CardUpdate
-    """Changes fields of the node's card."""
     probe_gate: ProbeGate
     ask: Callable[[ProbeQuestion], Awaitable[SpeedReport]] = ask_process
 

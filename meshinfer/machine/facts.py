@@ -64,7 +64,7 @@ _TRY_AGAIN = f"run it again; see {' '.join(engine_command('accelerator'))}"
 
 @dataclass(frozen=True, slots=True)
 class EngineFacts:
-    """What the engine reports about this machine."""
+    """What MLX reports about this machine from a child process: its accelerator, GPU memory and CPU kernels."""
 
     accelerator: str
     computes_float32: bool
@@ -78,7 +78,7 @@ class EngineFacts:
 
     @property
     def is_discrete(self) -> bool:
-        """Whether the device has memory of its own."""
+        """Whether MLX computes on a discrete GPU, whose memory is separate from the RAM."""
         return self.device_memory_bytes is not None and not has_unified_memory()
 
 
@@ -98,7 +98,7 @@ class MachineFacts:
     device_memory_bytes: int | None = None
     kernels: str = ""
     is_discrete: bool = False
-    """Whether the device has its own memory. Copied from `EngineFacts`, like `device_memory_bytes` and `kernels`."""
+    """Whether MLX computes on a discrete GPU, whose memory is separate from the RAM."""
     compute_capability: float = 0.0
     idle_gpu_bytes: int | None = None
     """Memory of the largest GPU while no installed engine can use it. See `NodeCard.idle_gpu_bytes`."""
@@ -152,7 +152,7 @@ async def measure_machine(
 
 
 async def measure_with(settings: Settings) -> MachineFacts:
-    """`measure_machine` for an agent with these settings."""
+    """Measure this machine's memory, cores and accelerator, applying the memory limits in `settings`."""
     return await measure_machine(
         settings.home,
         settings.memory_limit_bytes,
@@ -163,7 +163,7 @@ async def measure_with(settings: Settings) -> MachineFacts:
 
 
 def assumed_cpu(machine: MachineFacts, settings: Settings) -> MachineFacts:
-    """Estimate the machine's facts with MLX on the CPU, because a repair cannot wait for `measure_machine`."""
+    """Estimate this machine's properties after MLX falls back to the CPU. A failover cannot wait for a measurement."""
     has_kernels = has_symbol_interposition() and bool(shutil.which("g++") or any(KERNEL_SOURCES.glob("*.so")))
     cpu = MachineFacts(machine.platform, "CPU", True, has_kernels, machine.cpu_cores, total_bytes(), 0)
     own, room = settings_on(cpu, settings), available_bytes() + children_bytes()
@@ -211,7 +211,7 @@ async def engine_facts(home: Path) -> EngineFacts:
 
 
 def _key() -> str:
-    """Identifies the versions and the machine for which the engine's report is valid."""
+    """The cache key of MLX's report on this machine: a digest of the versions, settings and kernel sources."""
     versions = [importlib.metadata.version(name) for name in ("meshinfer", "mlx", "mlx-lm")]
     # Include MLX's backend in the cache key, because it is a separate package, such as mlx-cuda-13.
     packages = Path(str(importlib.metadata.distribution("mlx").locate_file("")))

@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 Facts = TypeVar("Facts")
 
 LEAST_SHARE_BYTES = GIB
-"""Another GPU gets a node only if at least this much of a fixed `--memory` limit is left for it.
+"""An additional GPU gets its own node only if at least this much of a fixed `--memory` limit is left for it.
 
 With less, a runner's CUDA context alone would use half of that GPU's share.
 """
@@ -176,7 +176,7 @@ async def take_device(
 
 
 def mlx_device(gpu: nvidia.Gpu | None) -> TriedDevice:
-    """Return the key of MLX's trial verdict for an NVIDIA GPU, or for a Mac's GPU if `gpu` is None."""
+    """Return the key of MLX's stored self-test result for an NVIDIA GPU, or for a Mac's GPU if `gpu` is None."""
     if gpu is None:
         return TriedDevice(DEFAULT_ENGINE, "Metal", "this Mac's GPU", "Metal")
     return TriedDevice(DEFAULT_ENGINE, gpu.uuid, gpu.name, "CUDA")
@@ -197,7 +197,7 @@ def further_settings(main: Settings, name: str, port: int, share: GpuShare, numb
         models_dir=main.models_path,
         name=f"{name[:120]}-gpu{share.gpu.index}",
         mesh_key_file=None,
-        # A fixed port implies a firewall rule, so the ports of further nodes must be predictable too.
+        # A fixed port implies a firewall rule, so the additional GPUs' nodes need predictable ports too.
         listen_port=main.listen_port + number if 0 < main.listen_port <= 65535 - number else 0,
         peers=(format_address(host, port), *main.peers),
         api_host="127.0.0.1",
@@ -213,7 +213,7 @@ def further_settings(main: Settings, name: str, port: int, share: GpuShare, numb
 
 
 async def keep_running(settings: Settings, further: FurtherNode, join_code: str | None, leaving: trio.Event) -> None:
-    """Run the agent of a further GPU until `leaving` is set or this is cancelled, and start it again if it fails."""
+    """Run the agent of an additional GPU, restarting it after failures, until `leaving` is set or cancellation."""
     order = pack((asdict(settings), asdict(further), logging.getLogger("meshinfer").getEffectiveLevel()))
     environment = {**os.environ, JOIN_CODE_VARIABLE: join_code or ""}
     backoff = Backoff(*RESTART_SECONDS)

@@ -145,7 +145,7 @@ class NodeHardware:
         return TriedDevice(engine, CPU_DEVICE, card.accelerator, CPU_DEVICE) if card.is_cpu else mlx_device(self._gpu)
 
     def _rules(self) -> DeviceRules:
-        # Claim only this node's GPU: the machine's other GPUs keep their own nodes when MLX falls back to the CPU.
+        # Use only this node's GPU: the machine's other GPUs keep their own nodes when MLX falls back to the CPU.
         settings = replace(self._settings, gpus=(self._gpu.uuid,)) if self._gpu else self._settings
         return device_rules(settings, is_further=self._further is not None)
 
@@ -170,8 +170,8 @@ class NodeHardware:
             self._ports.this_node.announce(gpu_interruptions=card.gpu_interruptions + 1)
             nursery.start_soon(self._forget_interruption)
         if fault.reason == NAN_REASON:
-            # Clear the model's prefix cache, which may already contain NaN. Padded steps and a last stage's prefill are
-            # not checked for it.
+            # Clear the model's prefix cache, which may already contain NaN: padded steps and the last stage's prefill
+            # have no NaN check.
             nursery.start_soon(self._clear_cache, model_id)
 
     async def _forget_interruption(self) -> None:
@@ -207,7 +207,7 @@ class NodeHardware:
             log.warning("MLX does not work on the CPU either: %s", error)
 
     async def _return_to(self, gpu: TriedDevice) -> None:
-        """Move MLX back to the GPU once its ban ends. No new trial is needed: it passed one at start-up."""
+        """Move MLX back to the GPU once its ban ends. The GPU is not retested, because it passed at start-up."""
         while await trio.to_thread.run_sync(self._trials.failure, gpu):
             await sleep_to_tick(LOOK_SECONDS)
         self._failed_gpu = None
@@ -246,7 +246,7 @@ def _versions(device: TriedDevice) -> tuple[str, str]:
 
 
 async def _build_llama_kernels() -> None:
-    """Build the CPU kernels if they are due, as after an update. Models that load meanwhile run without them."""
+    """Build llama.cpp's CPU kernels if needed, as after an update. Models that load meanwhile run without them."""
     if await trio.to_thread.run_sync(llama_kernels.is_build_due):
         log.info("preparing the CPU kernels for llama.cpp")
         with suppress(OSError):

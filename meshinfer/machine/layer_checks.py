@@ -45,19 +45,19 @@ from meshinfer.wire.messages import Deletion
 log = logging.getLogger(__name__)
 
 _WAITING_SECONDS, _LATER_SECONDS = 90.0, 450.0
-"""Time limits for one run of a check, before a load and after it. A driver may first compile kernels for minutes."""
+"""Time limits for comparing a GPU with the CPU, before and after a load. Compiling kernels may take minutes."""
 _SELF_TEST_SECONDS = 3 * _LATER_SECONDS
-"""How long a node may take for a self-test, which may wait for another check and confirm an error."""
+"""Timeout for another node's GPU self-test, which may wait for a running check, and reruns to confirm an error."""
 _LOOK_SECONDS = 2.0
 _YIELD_SECONDS = 0.25
-"""How often a check that borrows an idle runner's memory polls for a new session, which cancels the check."""
+"""How often a GPU check that uses an idle runner's memory polls for a new session, which cancels the check."""
 _CLEAR_SECONDS = 3.0
 """How long a seat on a faulty GPU keeps running while the other nodes clear their prefix caches.
 
 A node that misses this deadline clears its cache when the replicated cache rules reach it.
 """
 _EXPLAINED_FAULTS = 6
-"""The maximum number of faults that carry their explanation on this node's card."""
+"""How many GPU faults on this node's card include their cause and remedy. The rest name only the model and GPU."""
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class CheckPorts:
 
     verdicts: ModelVerdicts
     identify: Callable[[str, str], TriedDevice | None] = lambda _engine, _device_id: None
-    """Maps an engine and a device id to the key under which that device's verdicts are stored.
+    """Maps an engine and a device id to the key under which that device's check results are stored.
 
     Returns None if the engine does not currently use the device.
     """
@@ -76,30 +76,30 @@ class CheckPorts:
 
 
 class LayerChecks:
-    """Writes `model_faults` to this node's card, and serves self-tests; `run` starts it."""
+    """Checks that this node's GPUs compute each model correctly, and publishes failures as `NodeCard.model_faults`."""
 
     def __init__(self, this_node: ThisNode, runners: SeatRunners, cache: CacheControl) -> None:
         self._this_node, self._runners, self._cache = this_node, runners, cache
         self.ports = CheckPorts(ModelVerdicts(this_node.settings.home))
         self._finished: set[tuple[TriedDevice, str, CheckOrder]] = set()
-        """The checks that would yield no new results if repeated, each with its model's digest."""
+        """The (device, model digest, parameters) of each GPU check that would yield nothing new if repeated."""
         self._ready_epochs, self._deleted_epochs = Counter[InstanceId](), Counter[InstanceId]()
         """For each instance, the last epoch in which it was ready, and the last that was deleted."""
         self._checking, self._publishing = trio.Lock(), trio.Lock()
         self._later: set[trio.CancelScope] = set()
-        """The cancel scopes of the checks that run after a load.
+        """The cancel scopes of the GPU checks that run in the background after a model has loaded.
 
         A new load cancels these checks instead of waiting for them, and they start again later.
         """
         self._faults: list[ModelVerdict] = []
-        """The stored faults, as they were last read."""
+        """The failed GPU checks, as last read from the agent's home directory."""
         self._in_force: set[ModelFault] = set()
-        """The faults of present devices and models, of which the card may list only some."""
+        """All failed GPU checks that concern a current device and a stored or placed model. The card may list fewer."""
         runners.before_load, runners.after_load = self._before_load, self._after_load
         this_node.transport.serve(CHECK_LAYERS, self._on_request)
 
     async def run(self) -> None:
-        """Keep the faults on the card up to date with the mesh and with the user's commands, until cancelled."""
+        """Keep the GPU faults on this node's card in step with the mesh's models and user commands, until cancelled."""
         watch = self._this_node.mesh.changes()
         await self._publish()
         while True:
@@ -120,7 +120,7 @@ class LayerChecks:
     async def _before_load(
         self, instance_id: InstanceId, placement: Placement, seat: Seat, files: Callable[[], Awaitable[Path]]
     ) -> None:
-        """Check the seat's GPUs if that is due and no response waits. Raises EngineFault if one is faulty."""
+        """Check the seat's GPUs on untested layers, unless a response waits. Raises EngineFault for a faulty GPU."""
         devices = self._gpus_of(placement, seat)
         if not (placement.embedder or placement.stands_in_for or self._is_awaited(instance_id)):
             for device_id, device in devices.items():
@@ -145,7 +145,7 @@ class LayerChecks:
         return not self._this_node.staying().issuperset(instance.placement.node_ids)
 
     async def _after_load(self, held: HeldRunner) -> None:
-        """Check what no check before the load has covered. The caller cancels this when the runner ends."""
+        """Check the runner's GPUs on layers and sizes that have not passed yet. Cancelled when the runner ends."""
         placement, seat = held.placement, held.seat
         for device_id, device in self._gpus_of(placement, seat).items():
             assert held.path is not None
@@ -205,7 +205,7 @@ class LayerChecks:
     def _order(self, placement: Placement, seat: Seat, device_id: str, path: Path) -> CheckOrder:
         run = placement.as_run
         chunk_tokens = min(run.chunk_tokens or self._this_node.settings.prefill_chunk_tokens, run.pool_tokens)
-        # Slots grow with demand, so a batch is checked even if the model starts with one slot.
+        # Check batched decode even if the model starts with one sequence slot, because slots are added on demand.
         slots = max(run.slots, run.max_concurrency)
         engine = placement.engine_of(seat)
         return CheckOrder(str(path), engine, device_id, seat.start, seat.end, chunk_tokens, slots, run.kv_format)
@@ -218,7 +218,7 @@ class LayerChecks:
     async def _check(
         self, device: TriedDevice, order: CheckOrder, placement: Placement, *, delays_load: bool = False
     ) -> None:
-        """Check the layers that have not passed at these sizes, unless another seat's check has just done that."""
+        """Compare `device` with the CPU on the layers that have not passed `order`, unless a check just did that."""
         async with self._checking:
             verdict = await self._verdict(device, placement)
             if verdict.fault or (verdict.tried and (device, placement.model_digest, order) in self._finished):
@@ -253,8 +253,8 @@ class LayerChecks:
         with trio.CancelScope(shield=True):
             before = await self._verdict(device, placement)
             tried = {*before.tried, *result.passed}
-            # If a check after the load lacked memory, its layers stay untried. It is then repeated before the next
-            # load, when the memory is free.
+            # If a GPU check after the load lacked memory, its layers count as untested. The check is then repeated
+            # before the next load, when the memory is free.
             if has_delayed_load or result.is_final:
                 tried |= {*range(order.start, order.end), *[LM_HEAD] * (order.end == placement.layer_count)}
             verdict = replace(
@@ -286,7 +286,7 @@ class LayerChecks:
     # --- the card -------------------------------------------------------------------------------
 
     async def _publish(self) -> None:
-        """Put the stored faults on the card. End the seats on a GPU that their model now avoids."""
+        """Publish the failed GPU checks on this node's card, and fail the seats that a new fault affects."""
         async with self._publishing:
             node, stored = self._this_node, await self._this_node.in_thread(self.ports.verdicts.all)
             self._faults = [each for each in stored if each.is_faulty and node.settings.check_gpus]
@@ -312,7 +312,7 @@ class LayerChecks:
     async def _react(self, fault: ModelFault, verdict: ModelVerdict) -> None:
         log.warning("%s", verdict.warning)
         if verdict.may_have_spoilt:
-            # Clear first, or the other stages would keep the running sessions' KV caches for the repair.
+            # Clear the prefix cache before failing the seats, or other stages would keep corrupt KV for the failover.
             try:
                 with trio.move_on_after(_CLEAR_SECONDS):
                     await self._cache.clear(verdict.model_id, None)
@@ -364,7 +364,7 @@ class LayerChecks:
 
 
 def _layers_of(placement: Placement, seat: Seat) -> set[int]:
-    """All layers of a seat. Its GPU may compute even those in RAM, which llama.cpp uploads for a prefill."""
+    """The layers to check on a seat's GPU: all of them, as llama.cpp uploads even layers in RAM for a prefill."""
     return {*range(seat.start, seat.end), *[LM_HEAD] * (seat.end == placement.layer_count)}
 
 

@@ -18,12 +18,12 @@ from meshinfer.system.files import temporary_directory
 from meshinfer.wire.layer_check import ORDER_FILE, RESULTS_FILE, START_FILE, CheckedPart, CheckOrder
 
 _REFERENCE_SHARE = 1 / 3
-"""The share of a run's time limit for the CPU. The device gets more, because it may have to compile its kernels."""
+"""The CPU reference's share of a GPU check's time limit. The GPU gets more, because it may have to compile kernels."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceCheck:
-    """The result of checking one device."""
+    """The result of comparing one device's outputs for a model's layers with the CPU's."""
 
     parts: tuple[CheckedPart, ...]
     fault: str = ""
@@ -35,17 +35,17 @@ class DeviceCheck:
 
     @property
     def is_final(self) -> bool:
-        """Whether another attempt would end in the same way."""
+        """Whether a repeat of the check would give the same result: no layers were skipped for a transient reason."""
         return bool(self.fault) or not any(part.may_succeed_later for part in self.parts)
 
 
 async def check_device(order: CheckOrder, seconds: float) -> DeviceCheck:
-    """Check a device. Each run may take `seconds`. A part that crashes, is late or lacks memory is reported as skipped."""
+    """Compare a device with the CPU, in `seconds` per run. A crash, timeout or lack of memory only skips layers."""
     return await confirmed_check(order, partial(_run, seconds=seconds))
 
 
 async def confirmed_check(order: CheckOrder, run: Callable[[CheckOrder], Awaitable[list[CheckedPart]]]) -> DeviceCheck:
-    """Run a check, and repeat each part that failed.
+    """Compare a device with the CPU, and repeat the comparison for each range of layers (*part*) that failed.
 
     A fault is confirmed when a part fails twice in the same kind of step.
     """
@@ -79,7 +79,7 @@ async def _run(order: CheckOrder, seconds: float) -> list[CheckedPart]:
 
 
 async def _run_sides(order: CheckOrder, directory: Path, seconds: float) -> list[CheckedPart]:
-    """Start both processes, so that the device imports its engine while the CPU computes. Returns their failures."""
+    """Run the CPU reference while the device's process imports its engine, then the device. Returns the failures."""
     failures: dict[str, CheckedPart | None] = {}
 
     async def run(side: str, seconds: float) -> None:

@@ -1,6 +1,6 @@
-"""Remembers what the layer check has found for each pair of a model and a GPU.
+"""Stores whether each GPU computes each model's layers correctly, as found by comparing it with the CPU.
 
-A verdict holds until the engine's build or a GPU driver changes. Each has its own file in the agent's home, because
+A result holds until the engine's build or a GPU driver changes. Each has its own file in the agent's home, because
 commands and several GPUs' agents write concurrently.
 """
 
@@ -33,7 +33,7 @@ class ModelVerdict:
     model_digest: str
     passed: tuple[int, ...] = ()
     tried: tuple[int, ...] = ()
-    """The layers for which a check has run, with or without a result. No load waits for them again."""
+    """The layers on which the device was checked, even inconclusively. No later load waits to check them again."""
     sizes: tuple[str, ...] = ()
     """The chunk sizes, KV formats and batch sizes with which layers have passed."""
     fault: str = ""
@@ -48,7 +48,7 @@ class ModelVerdict:
 
     @property
     def warning(self) -> MeshinferError:
-        """The fault and its remedy, for the user. The caller names the laptop."""
+        """The user's warning that the GPU computes the model wrongly, with a remedy. The caller names the laptop."""
         return MeshinferError(
             f"{self.model_id} does not use {self.device.name} ({self.device.backend}), which computes it wrongly: "
             f"{self.fault}",
@@ -58,24 +58,24 @@ class ModelVerdict:
 
 
 class ModelVerdicts:
-    """Stores the verdicts in an agent's home. All methods block briefly."""
+    """Stores the check result for each pair of a GPU and a model in an agent's home. All methods block briefly."""
 
     def __init__(self, home: Path, drivers: Callable[[], str] = driver_versions) -> None:
         self._directory, self._read_drivers = home / "layer-checks", drivers
         self._unsaved: dict[Path, ModelVerdict] = {}
 
     def of(self, device: TriedDevice, model_id: ModelId, model_digest: str) -> ModelVerdict:
-        """The current verdict, or an empty one if the pair needs a check."""
+        """The stored result of checking `device` with this model, or an empty result if a check is needed."""
         empty = ModelVerdict(device, self._drivers, model_id, model_digest)
         found = self._read(self._path(empty))
         return found if found and found.device == device else empty
 
     def all(self) -> list[ModelVerdict]:
-        """All verdicts that were made with the current GPU drivers, for any build of the engines."""
+        """All GPU check results that were recorded with the current GPU drivers, for any build of the engines."""
         return list(filter(None, map(self._read, sorted({*self._directory.glob("*.json"), *self._unsaved}))))
 
     def record(self, verdict: ModelVerdict) -> None:
-        """Store a verdict. If that fails, it holds until the agent ends."""
+        """Write a GPU check's result to disk. If that fails, keep it in memory until the agent exits."""
         try:
             self.save(verdict)
         except OSError as error:
@@ -83,12 +83,12 @@ class ModelVerdicts:
             self._unsaved[self._path(verdict)] = verdict
 
     def save(self, verdict: ModelVerdict) -> None:
-        """Store a verdict. Raises OSError."""
+        """Write a GPU check's result to disk. Raises OSError."""
         write_atomically(self._path(verdict), msgspec.json.encode(verdict))
         self._unsaved.pop(self._path(verdict), None)
 
     def forget(self, verdict: ModelVerdict) -> None:
-        """Delete a verdict, so that the next load checks the pair again. Raises OSError."""
+        """Delete a GPU check's result, so that the model's next load checks that GPU again. Raises OSError."""
         self._path(verdict).unlink(missing_ok=True)
 
     @cached_property

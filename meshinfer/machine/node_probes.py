@@ -39,7 +39,7 @@ _KINDS_SECONDS = 600.0
 It must expire, because a stored model's description can change without any change to a node's card.
 """
 SHARING_DEVICES = 2
-"""A probe's measuring time is divided by the number of llama.cpp devices, but by no more than this."""
+"""A speed probe's measuring time is divided by the number of llama.cpp devices, but by at most this number."""
 
 
 def node_probe(
@@ -116,7 +116,7 @@ def device_probe(
             return _room(this_node, seats, work, False)
         if device.pool == MAIN_POOL:  # MLX computes on this GPU, too
             return _room(this_node, seats, work, _holds_seats(this_node, seats))
-        # Ignore idle runners: a probe's weights on a discrete GPU take no RAM from them.
+        # Ignore idle runners: a speed probe's weights on a discrete GPU take no RAM from them.
         return replace(_room(this_node, seats, work, device.device_id in card().gpus_in_use), has_runners=False)
 
     def publish(speeds: tuple[KindSpeed, ...]) -> None:
@@ -157,8 +157,8 @@ def device_probe(
             arithmetic=Arithmetic.FLOAT32_OVER_STORED,
             is_slowed=lambda: device.is_cpu and card().slowdown > 1,
             file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
-            # The card is used to check measured speeds against the CPU's cores, treating llama.cpp like MLX with the
-            # CPU kernels. A GPU gets no card, because the cores do not limit its speed.
+            # `own_card` lets the probe check its speeds for plausibility against the CPU's core count, as for MLX with
+            # the CPU kernels. A GPU's probe gets None, because the cores do not limit its speed.
             own_card=(lambda: replace(card(), computes_float32=True, keeps_weights=True)) if device.is_cpu else None,
             must_give_way=lambda: room().must_give_way,
             load=lambda: card().load,

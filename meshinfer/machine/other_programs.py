@@ -25,11 +25,11 @@ LOOK_SECONDS = 10.0
 SMOOTHING = 0.5
 """Weight of the newest sample in the moving average of the load. A sample 30 s old has an eighth of this weight."""
 LOAD_STEP = 0.1
-"""Minimum change of the load, as a share of all cores, that is announced. A smaller one does not matter to a planner."""
+"""Smallest change of other programs' share of all CPU cores that is announced. Less does not matter to a planner."""
 CALM_CORES = 0.25
 """The machine counts as idle while other programs use less than this many cores."""
 CALM_LOOK_SECONDS = 0.25
-"""Polling interval of `wait_for_calm`.
+"""Polling interval while a speed probe waits for other programs to become idle.
 
 The system counts CPU time in steps of 10 ms, so a shorter interval is too imprecise.
 """
@@ -44,13 +44,13 @@ DISTURBING_CORES = 0.5
 The agent and the system alone sometimes use that much.
 """
 _FULL_SHARE = 0.8
-"""Other programs' share of all cores from which a node tries how much of a core it can still get."""
+"""When other programs use this share of all cores, the node runs a busy loop to test how much CPU it still gets."""
 _STARVED_SHARE = 0.15
-"""A node that gets less of a core is overloaded. A build that fills all cores leaves it about a half."""
+"""A node is overloaded if a test loop gets less than this share of a core. A parallel build leaves about half."""
 _TRIAL_SECONDS = 0.03
-"""The processor time of that trial. It must span several time slices, because a thread that wakes gets one at once."""
+"""CPU time of the loop that tests for overload. It spans several time slices, as a waking thread gets one at once."""
 _TRIALS = 3
-"""All of this many trials must be slow, so that a burst of work is no overload."""
+"""The test for CPU starvation must fail this many times in a row, so that a brief burst does not count as overload."""
 _COUNTED_TWICE = frozenset({"guest", "guest_nice", "interrupt", "dpc"})
 """CPU time fields to skip.
 
@@ -122,10 +122,10 @@ class OthersLoad:
         self._before = read_cpu_seconds()
         self.share = 0.0
         self.is_starved = False
-        """Whether other programs left this process hardly any processor time at the last look."""
+        """Whether other programs left this process hardly any processor time at the last measurement."""
 
     def look(self) -> float:
-        """Measure now, and return the smoothed share."""
+        """Sample the CPU counters, and return the moving average of other programs' share of all cores."""
         now = read_cpu_seconds()
         share = others_share(self._before, now)
         if share is not None:
@@ -137,10 +137,10 @@ class OthersLoad:
 
 
 def _own_core_share() -> float:
-    """Compute for a moment, and return the share of that time for which this thread had a core."""
+    """Run a short busy loop, and return this thread's CPU time divided by the wall-clock time."""
     began, computed = time.monotonic(), time.thread_time()
     while time.thread_time() < computed + _TRIAL_SECONDS:
-        hashlib.pbkdf2_hmac("sha256", b"", b"", 10_000)  # some milliseconds without the GIL
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 10_000)  # computes for some milliseconds, and releases the GIL
     return (time.thread_time() - computed) / (time.monotonic() - began)
 
 

@@ -9,15 +9,15 @@ from meshinfer.base.units import MIB
 from meshinfer.wire.runner_control import Heartbeat
 
 PROBE_BYTES = 300 * MIB
-"""A probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
+"""A speed probe waits until this much memory is available. With less, it would measure swapping, or be killed."""
 BESIDE_RUNNERS_BYTES = 768 * MIB
-"""Available memory that a probe needs on a node with runners, whose weights it must not page out.
+"""Available memory that a speed probe needs on a node with runners, whose weights it must not page out.
 
 MLX's probe for a 4-bit model with 8 billion weights takes 560 MiB. A higher threshold leaves more laptops with little
 free memory unmeasured.
 """
 LEFT_BYTES = 128 * MIB
-"""On a node with runners, a probe is cancelled when available memory falls below this."""
+"""On a node with runners, a speed probe is cancelled when available memory falls below this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class ProbeRoom:
 
     available_bytes: int
     has_runners: bool = False
-    """Whether the node has seats, standbys or helping runners, or has reserved memory for any."""
+    """Whether the node has any runner, including standbys and prefill helpers, or has reserved memory for one."""
     has_work: bool = False
     """Whether a runner is loading, has a session or is computing, or the node is paused."""
     is_device_taken: bool = False

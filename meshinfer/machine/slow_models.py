@@ -17,7 +17,7 @@ MODELS_LIMIT = 64
 
 
 class SlowModels:
-    """Compares the latest steps of each model with their prediction."""
+    """Detects models whose recent decode steps take far longer than the speed probe predicts."""
 
     def __init__(self) -> None:
         self._ratios: dict[str, deque[float]] = {}
@@ -40,5 +40,5 @@ class SlowModels:
         if usual < BEGINS_AT:
             self._was_fast.add(digest)
             return 1.0
-        # Ratios up to `GREATEST_FACTOR` are left to `calibration` to correct.
+        # Mark a model only if it is over `GREATEST_FACTOR` times too slow: `calibration` corrects smaller errors.
         return usual if is_known_slow or (usual > GREATEST_FACTOR and digest not in self._was_fast) else None

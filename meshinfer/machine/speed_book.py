@@ -38,7 +38,7 @@ KINDS_LIMIT = 16
 """Maximum number of weight formats to measure and store, equal to the number that a node's card can hold."""
 FINGERPRINTS_LIMIT = 4
 UNSTEADY_SPREAD = 0.1
-"""A measurement counts as noisy above this spread, where its error is about 20 % or more.
+"""A speed measurement counts as noisy above this spread, where its error is about 20 % or more.
 
 The spread is half the interquartile range of the decode step times, divided by their median.
 """
@@ -46,7 +46,7 @@ UNSTEADY_AGAIN_SECONDS = 600.0
 UNSTEADY_TRIES = 3
 """Maximum number of probes of a weight format whose results are noisy. If all are noisy, the best is kept."""
 DISTURBED_LOAD = 0.1
-"""A probe is disturbed if other programs used more than this share of all cores.
+"""A speed probe counts as disturbed if other programs used more than this share of all cores.
 
 This is also the load above which planners reduce the node's predicted speed.
 """
@@ -61,9 +61,9 @@ DISTURBED_AGAIN_SECONDS = (20.0, 60.0, 600.0, 3600.0)
 When the list is exhausted, the probe is not repeated.
 """
 FAILED_AGAIN_SECONDS = (60.0, 600.0, 3600.0)
-"""Back-off after the first, the second, and every further failure in a row."""
+"""Delays before retrying a probe after its first, second and every further consecutive failure."""
 SLOW_MODEL_SECONDS = 24 * 3600.0
-"""How long a model stays marked as slow without new steps.
+"""How long a model stays marked as far slower than predicted on this node, unless new steps confirm the mark.
 
 If the mark made the planner move the model away, this node runs no more steps of it. Only this expiry then clears the
 mark.
@@ -111,7 +111,7 @@ def wanted_kinds(
 
 @dataclass(frozen=True, slots=True)
 class KeptModel:
-    """The saved record of a model that ran far slower than the probe of its kind of weights predicts."""
+    """The saved record of a model that ran far slower than the speed probe of its weight format predicts."""
 
     digest: Annotated[str, sized(1, 128)]
     kind: Annotated[str, sized(0, 128)]
@@ -168,11 +168,11 @@ class _Tries:
 
 @dataclass(slots=True)
 class SpeedBook:
-    """The measurements of this machine, under its present and earlier fingerprints."""
+    """This machine's speed measurements, for each recent combination of hardware, engine versions and power source."""
 
     fingerprint: str
     machines: dict[str, KeptSpeeds] = field(default_factory=dict[str, KeptSpeeds])
-    """The measurements by fingerprint, oldest first; at most `FINGERPRINTS_LIMIT`."""
+    """Speed measurements by fingerprint (hardware, engines, power source), oldest first, up to a limit."""
     _tries: dict[str, _Tries] = field(default_factory=dict[str, _Tries])
     _failures: int = 0
     _failed_until: float = 0.0
@@ -185,7 +185,7 @@ class SpeedBook:
 
     @classmethod
     def from_bytes(cls, data: bytes, fingerprint: str) -> SpeedBook:
-        """Read a saved book; an empty one if the data is unreadable or of another format."""
+        """Parse the content of `speed.json`. Unreadable data, or another format version, gives no measurements."""
         try:
             kept = msgspec.json.decode(data, type=KeptFile)
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -199,7 +199,7 @@ class SpeedBook:
 
     @property
     def present(self) -> KeptSpeeds:
-        """The measurements under the present fingerprint."""
+        """The speed measurements for the current hardware, engine versions and power source."""
         return self.machines.get(self.fingerprint) or KeptSpeeds(self.fingerprint)
 
     @property
@@ -207,7 +207,7 @@ class SpeedBook:
         return {measured.kind: measured for measured in self.present.kinds}
 
     def look(self, fingerprint: str) -> bool:
-        """Set the machine's present fingerprint; returns whether it has changed."""
+        """Set the digest of the current hardware, engine versions and power source. Returns whether it changed."""
         if fingerprint == self.fingerprint:
             return False
         self.fingerprint = fingerprint
@@ -218,14 +218,14 @@ class SpeedBook:
         return True
 
     def drop_implausible(self, is_plausible: Callable[[str, NodeSpeed], bool]) -> bool:
-        """Drop the present fingerprint's speeds if one of them cannot be true. Returns whether it did."""
+        """Drop all current speed measurements if `is_plausible` rejects any. Returns whether they were dropped."""
         if all(is_plausible(each.kind, each.speed) for each in self.present.kinds):
             return False
         self.machines[self.fingerprint] = replace(self.present, kinds=())
         return True
 
     def doubt(self) -> None:
-        """Mark all kinds for a new probe, whose results replace the old ones even if they are slower or noisier."""
+        """Mark all weight formats for a new speed probe, whose results replace the old even if slower or noisier."""
         self._doubted = set(self.by_kind)
 
     def due(self, wanted: Mapping[str, LayerShape], now: float, load: float = 0.0) -> dict[str, LayerShape]:
@@ -293,7 +293,7 @@ class SpeedBook:
         return tuple(changed)
 
     def failed(self, now: float) -> float:
-        """Record that a probe failed; returns the seconds until the next one."""
+        """Record that a speed probe failed, and return the back-off in seconds until the next attempt."""
         back_off = FAILED_AGAIN_SECONDS[min(self._failures, len(FAILED_AGAIN_SECONDS) - 1)]
         self._failures += 1
         self._failed_until = now + back_off
@@ -311,7 +311,7 @@ class SpeedBook:
         return next((each for each in self.present.slow_models if each.digest == digest), None)
 
     def ran(self, digest: str, kind: str, factor: float, wall_time: float) -> None:
-        """Record that a model takes `factor` times as long as its `kind` predicts. A factor of 1 clears the record."""
+        """Record that a model takes `factor` times as long as its weight format predicts. 1 clears the record."""
         old, probed = self.slow_model(digest), self.by_kind[kind].speed
         new = KeptModel(digest, kind, probed.slower(factor).stream_bytes_per_second, wall_time)
         is_same = old is not None and (
@@ -349,7 +349,7 @@ def is_disturbed(measured: MeasuredKind) -> bool:
 def without_load(measured: MeasuredKind, node: NodeCard) -> NodeSpeed:
     """Remove other programs' load from a measured speed, because planners apply it again as `node.slowdown`.
 
-    At most the present load is taken out, so a prediction is never faster than the measurement.
+    At most the present load is removed, so a prediction is never faster than the measurement.
     """
     if not node.keeps_weights:  # without the CPU kernels, the probe measures CPU time, which excludes the load
         return measured.speed

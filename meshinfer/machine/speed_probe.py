@@ -59,17 +59,17 @@ NEWS_SHARE = 0.05
 SESSION_LOOK_SECONDS = 0.25
 """How often a running probe checks whether an idle runner has received a session."""
 GAVE_WAY_SECONDS = 60.0
-"""Delay before retrying a probe that yielded to a runner.
+"""Delay before retrying a speed probe that was cancelled because a runner got work.
 
 Without it, a probe would start between every two turns of a conversation.
 """
 LONGEST_GAVE_WAY_SECONDS = 960.0
-"""Upper limit of the retry delay, which doubles each time a probe yields to a runner.
+"""Upper limit of a speed probe's retry delay, which doubles each time a runner's work cancels the probe.
 
 Lowering it wastes more probes on a rarely idle node.
 """
 QUIET_SECONDS = 20.0
-"""How long runners must have been idle before a probe starts.
+"""How long runners must have been idle before a speed probe starts.
 
 Most of a coding agent's tool calls take less time, so probes do not start between its requests.
 """
@@ -77,13 +77,13 @@ Most of a coding agent's tool calls take less time, so probes do not start betwe
 
 @dataclass(frozen=True, slots=True)
 class ProbePorts:
-    """What the probe needs from the agent."""
+    """The callbacks and settings through which `SpeedProbe` reads this node's state and publishes its results."""
 
     home: Path
     wanted: Callable[[], Awaitable[Mapping[str, LayerShape]]]
     """Returns the weight formats that this node should measure, each with a layer shape."""
     at_work: Callable[[], bool]
-    """Whether a probe must wait: a runner has work, or memory is short."""
+    """Returns whether a speed probe must wait: a runner has work, or memory is short."""
     memory_to_try: Callable[[], int]
     """Returns the bytes that the probe should try to allocate.
 
@@ -95,7 +95,7 @@ class ProbePorts:
     running: Callable[[], Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]]
     """Runners that have sent a heartbeat, each with its placement and model card."""
     fingerprint: Callable[[], str]
-    """Returns the machine's current fingerprint. It blocks briefly, so it is called in a thread."""
+    """Returns a digest of the hardware, engine versions and power source. It blocks, so it runs in a thread."""
     ask: Callable[[ProbeQuestion], Awaitable[SpeedReport]]
     """Runs a probe process; when cancelled, it returns only after the process has ended. Raises MeshinferError."""
     arithmetic: Arithmetic
@@ -123,9 +123,9 @@ class SpeedProbe:
         self._throttling = Throttling()
         self._slow_models = SlowModels()
         self._unmeasured: set[str] = set()
-        """Kinds of weights that ran on this node before it had any measured speed."""
+        """Weight formats that ran on this node before it had any measured speed."""
         self._steps: dict[SeatKey, int] = {}
-        """The decode steps of each live runner at the last poll."""
+        """Each live runner's count of timed decode steps at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
         self._not_before = -math.inf
         self._times_yielded = 0
@@ -249,7 +249,7 @@ class SpeedProbe:
             kind = engine_kind(card.weight_kind, self._ports.arithmetic)
             if predicted > 0 and heartbeat.computing_seconds > 0:
                 self._notice_slow_model(book, card, kind, heartbeat.computing_seconds / predicted)
-            # Do not calibrate under other programs' load: it is on the card already, and would count twice.
+            # Do not calibrate while other programs load the CPU: planners apply that load too, so it would count twice.
             if not self._ports.is_slowed() and book.slow_model(card.digest) is None:
                 steps = heartbeat.timed_steps - before
                 self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
@@ -302,7 +302,7 @@ class SpeedProbe:
     def _predicted_seconds(
         self, book: SpeedBook, card: ModelCard, placement: Placement, seat_index: int, heartbeat: Heartbeat
     ) -> float:
-        """Duration of a decode step of that seat, from the probe's numbers alone; 0 if there are none."""
+        """Predict a seat's decode step time from the uncalibrated speed probe. 0 if its weight format is unmeasured."""
         arithmetic, known = self._ports.arithmetic, book.by_kind
         layers, head = (known.get(engine_kind(kind, arithmetic)) for kind in (card.weight_kind, card.head_kind))
         if layers is None:

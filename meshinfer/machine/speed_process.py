@@ -33,7 +33,7 @@ ANSWER_SECONDS = 60.0
 That normally takes 7 to 12 s, and several times as long under load.
 """
 ENGINE_REVISION = 7
-"""Part of the machine fingerprint.
+"""A version number that is hashed into the key under which speed measurements are stored.
 
 Raise it when a change makes the engine much faster, or corrects the probe: every node then measures its speed again.
 """
@@ -49,7 +49,7 @@ ENGINE_VARIABLES = (
 
 @dataclass(frozen=True, slots=True)
 class ProbeQuestion:
-    """What a probe should measure."""
+    """The request to a speed probe's process: which weight formats, device, memory and disk to measure."""
 
     kinds: tuple[tuple[str, LayerShape], ...]
     memory_bytes: int
@@ -87,7 +87,7 @@ def _power_source() -> str:
 
 
 async def ask_process(question: ProbeQuestion) -> SpeedReport:
-    """Run a probe in a process of its own; the process is killed on cancellation.
+    """Run a speed probe in a process of its own; the process is killed on cancellation.
 
     Raises:
         DeadlineExceeded: no result within `ANSWER_SECONDS`, plus on CUDA and llama.cpp's GPUs the time to compile kernels.

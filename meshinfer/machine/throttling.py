@@ -27,7 +27,7 @@ A throttled node whose layers were moved away runs no more steps, so only this e
 
 
 class Throttling:
-    """The factor by which this node is slower than its measurements and its load explain."""
+    """Tracks the factor by which decode steps are slower than the speed probe and other programs' load predict."""
 
     def __init__(self) -> None:
         self.factor = 1.0

@@ -71,7 +71,7 @@ class SteadyBytes:
     value: int
     _since: float | None = None
     _nearest: int = 0
-    """The reading closest to `value` since the pending change began. It becomes `value` if the change lasts."""
+    """Of the readings during a pending change, the closest to `value`. It becomes `value` if the change lasts."""
 
     @property
     def is_changing(self) -> bool:
@@ -81,7 +81,7 @@ class SteadyBytes:
         return abs(reading - self.value) <= max(NEWS_BYTES, NEWS_SHARE * self.value)
 
     def take(self, reading: int) -> int:
-        """Like `read`, but accept a large change at once, because a plan waits for it."""
+        """Record a reading and return the value, accepting a large change at once because a planner is waiting."""
         self.value, self._since = self.value if self._is_near(reading) else reading, None
         return self.value
 
@@ -225,7 +225,7 @@ class UsableMemory:
             was_dormant = dormancy.is_dormant
             if self._usable.is_changing:
                 await dormancy.sleep_to_refresh(CONFIRM_SECONDS, CONFIRM_SECONDS)
-            elif self._has_standby():  # it must soon yield its memory to other programs
+            elif self._has_standby():  # poll often even if dormant: a standby must yield memory to other programs
                 await dormancy.sleep_to_refresh(LOOK_SECONDS, PULSE_SECONDS)
             else:
                 await dormancy.sleep_to_refresh(LOOK_SECONDS)
@@ -233,7 +233,7 @@ class UsableMemory:
             if has_woken := was_dormant and not dormancy.is_dormant:
                 self._read_at = -math.inf
             elif was_dormant and self._gpu_free and not (self._has_standby() or self._usable.is_changing):
-                continue  # a query would start a process, and would keep the GPU from powering down
+                continue  # skip the GPU query: it starts a process, and keeps the GPU from powering down
             if follows:
                 await (self._read_gpu(self._gpu_free, now) if self._gpu_free else self._read_main_memory(now))
             card = self._card()
@@ -247,7 +247,7 @@ class UsableMemory:
             if most != card.memory_ceiling_bytes and (most > usable or card.memory_ceiling_bytes):
                 self._announce(memory_ceiling_bytes=most)
             if not self._gpu_free:
-                # A fixed size, the device's limit and a failed allocation lower the offer too, but no program does.
+                # Blame other programs only if no fixed size, device limit or failed allocation explains the shortage.
                 is_taken = reading < most and now >= self._got_until
                 self._warn_if_short(card.memory_promised_bytes if is_taken else 0, usable)
 
