@@ -78,7 +78,7 @@ class AttemptOutcome(Enum):
     POOL_FULL = auto()
     """The response has filled the KV cache pool before its own limit."""
     EPOCH_REPLACED = auto()
-    """The instance changed while the request waited for a common prefix. Its pool may have grown."""
+    """The instance was placed again, perhaps with a larger KV pool, while the request waited for a shared prefix."""
     HELPERS_IDLE = auto()
     """Idle nodes can share the rest of the prefill."""
 
@@ -94,7 +94,7 @@ class Answering:
     channels: RunnerChannels
     warm_instances: WarmInstances
     progressed: Callable[[], None] = lambda: None
-    """Called when this request, or one that it waits for, makes progress."""
+    """Resets the stall timeout. Called when this request, or a request that it waits for, makes progress."""
     waits: BlockWaits | None = None
     routing: RequestRouting | None = None
     sharing: PrefillSharing | None = None
@@ -103,7 +103,7 @@ class Answering:
         self.attempts = Attempts(self.request, self.this_node.settings.node_wait_seconds)
         self._waits_for = self._logged = ""
         self._interruption: Interruption | None = None
-        """The report for the client, if the last attempt failed because a node is away."""
+        """The outage report for the client, if the last attempt failed because a needed node is absent."""
         self._routed = RoutedRequest(self.request, 1)
         self._cache_rules = self.this_node.own_card().cache_rules
         sharing = None if self.request.scores_prompt else self.sharing  # a shared prefill computes no logits
@@ -200,9 +200,9 @@ class Answering:
         if sign.phase != "planning":
             self.progressed()
             self.attempts.has_begun |= sign.phase == "loading"
-        elif self._waits_for:  # do not report planning at each poll for an absent node
+        elif self._waits_for:  # while a node is absent, do not report each retry's planning to the client
             return
-        # Once a response was interrupted, its client sees planning as part of the repair.
+        # After a failure has interrupted the response, report the "planning" phase to the client as "repairing".
         is_repair = self.attempts.is_interrupted and sign.phase == "planning"
         self.events.send_nowait(Waiting("repairing", sign.done) if is_repair else sign)
 
@@ -243,7 +243,7 @@ class Answering:
         return Begun(digest, self.attempts.least_tokens, self.attempts.log.instance) if digest else None
 
     async def _follow(self, begun: Begun, avoid: frozenset[NodeId]) -> Instance:
-        """The current epoch of the instance that this request used or chose last, or its replacement."""
+        """Wait for the instance that this request used or chose last, or for its replacement, to be ready."""
         instance = await self._ready_instance(avoid, begun)
         if self.routing and self.request.prompt_ids:
             self.routing.assign(self._routed, instance)
@@ -284,8 +284,8 @@ class Answering:
             cached = partial(
                 self.warm_instances.cached_tokens, request.model_id, request.prompt_ids, salt=request.cache_salt
             )
-            # Another instance must have at least one more disk block of the prompt cached. `cached` has a finer
-            # granularity, but nodes exchange only whole disk blocks.
+            # Fetch from another instance only if it has cached at least one more KV block of the prompt: nodes
+            # exchange only whole blocks, although `cached` has a finer granularity.
             has_moved = cached() >= cached(instance.instance_id) + BLOCK_TOKENS
             token_ids = (*request.prompt_ids, *token_log.emitted)
             await self.waits.for_session(
@@ -363,7 +363,7 @@ class Answering:
         emitted = self.attempts.log.emitted
         timeout = SILENCE_SECONDS
         poll_at = trio.current_time() + MOVE_SECONDS
-        """When to check whether another instance has a free slot; infinite once this one has admitted the request."""
+        """When to check whether another instance has a free slot; infinite once the request has left the queue."""
         while True:
             received = None
             with trio.move_on_after(timeout):
@@ -429,7 +429,7 @@ class Answering:
                     await self._pass_on(record)
                     return {"stop": AttemptOutcome.STOP, "length": AttemptOutcome.LENGTH}.get(record.finish)
             case _:
-                pass  # a reply to another kind of request
+                pass  # replies to embedding, image layout and shared prefill requests do not concern a generation
         return None
 
     async def _pass_on(self, token: Token) -> None:
@@ -512,7 +512,7 @@ class Answering:
 
     async def _failed(self, error: MeshinferError, instance: Instance | None, use: ModelUse) -> Pause | None:
         """Record a failed attempt and return the pause before the next, if any. Raise the error if it is final."""
-        self._routed.node_ids = ()  # other requests must stop waiting for this one's prefix
+        self._routed.node_ids = ()  # other requests must stop waiting for this request's prefill
         self._routed.notify()
         self._interruption = None
         self._check_sources()
@@ -530,7 +530,7 @@ class Answering:
                 raise
             pause = self.attempts.stalled(last, trio.current_time())
         self._waits_for = pause.waits_for if pause else ""
-        what = f"waiting for {self._waits_for}" if self._waits_for else error.what  # without the advice for clients
+        what = f"waiting for {self._waits_for}" if self._waits_for else error.what  # the cause, without its remedy
         if pause is not None and what != self._logged:
             text = "request %s was interrupted after %d tokens and will continue: %s"
             log.info(text, self.request.session_id, len(self.attempts.log.emitted), what)
@@ -538,7 +538,7 @@ class Answering:
         return pause
 
     def _instance_with_full_pool(self) -> Instance | None:
-        """The instance whose pool the response has filled, if the model still runs."""
+        """The instance whose KV cache pool the response has filled, if the model still runs."""
         is_running = any(map(self.this_node.is_usable, self.this_node.instances_of(self.request.model_id)))
         return self.attempts.log.instance if self.attempts.is_at_pool_end and is_running else None
 

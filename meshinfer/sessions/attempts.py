@@ -55,10 +55,10 @@ class TokenLog:
     scores: list[Generated] = field(default_factory=list[Generated])
     """The log-probabilities of the prompt tokens received so far, starting with the second token."""
     sources: set[Placement] = field(default_factory=set[Placement])
-    """The placements that have computed the tokens and the scores."""
+    """The placements that have computed this response's tokens and prompt log-probabilities."""
 
     def continue_on(self, placement: Placement) -> None:
-        """Continue on `placement`. Raises GenerationFailed if another version of the model generated the log."""
+        """Continue on `placement`. Raises GenerationFailed if the tokens so far came from other weights."""
         model_digest = placement.model_digest
         if self.emitted and self.model_digest not in ("", model_digest):
             raise GenerationFailed(
@@ -71,7 +71,7 @@ class TokenLog:
         self.model_digest = model_digest
 
     def add_scores(self, record: PromptScores, prompt_ids: Sequence[int]) -> None:
-        """Append the scores that are not in the log yet. Raises PeerLost if earlier ones are missing."""
+        """Append the prompt log-probabilities that are new to the log. Raises PeerLost if earlier ones are missing."""
         wanted = len(self.scores) + 1
         if record.position > wanted:
             raise PeerLost(f"the log-probability of token {wanted} of the prompt is missing")
@@ -100,7 +100,7 @@ A retry helps because it may use another node, whose files are undamaged. Raisin
 every node.
 """
 GOSSIP_SECONDS = 3.0
-"""For this long after a failure, a planner may not know of it and may return the broken epoch again.
+"""Time for gossip to spread an instance's failure. Until then, a planner may return the broken epoch again.
 
 Such an attempt does not count towards `PLACING_TRIES`.
 """
@@ -169,7 +169,7 @@ class Retries:
         It accumulates, so that a node that crashes at each return cannot hold the request forever.
         """
         self._waiting_at = math.inf
-        """When the previous attempt failed, if a node was away."""
+        """When the previous attempt failed because a needed node was absent; infinite after any other failure."""
         self._first_failure_at = math.inf
         self.has_begun = False
         """Whether work on the request has begun: its model has started to load, or its session was opened."""
@@ -182,16 +182,16 @@ class Retries:
         self.is_at_pool_end = False
         """Whether the response has filled the KV cache pool and is waiting for the pool to grow."""
         self.failures = 0
-        """Attempts in a row that were interrupted without a token."""
+        """The number of consecutive attempts that lost a node, runner or channel before producing a token."""
         self._unready = self._refusals = self._start_crashes = 0
         self._broken = 0, -math.inf
-        """The last epoch that did not become ready, and when."""
+        """The epoch of the last placement that never became ready, and the time of that failure."""
         self._failing_since = 0.0
         self._no_room_since = math.inf
         self._done_before = 0
         """The number of tokens or vectors received at the latest interruption, to detect progress since then."""
         self._stalled_since = math.inf
-        """When the request began to retry errors that overloaded nodes may have caused. New tokens reset it."""
+        """When the request began to retry fatal errors that may stem from overloaded nodes. New tokens reset it."""
 
     def failed(self, error: MeshinferError, now: float, *, had_instance: bool) -> Pause | None:
         """Record a failed attempt, and return the pause before the next one, or None to retry at once.
@@ -226,7 +226,7 @@ class Retries:
             case MemoryInUse():
                 self._unready, self._no_room_since = 0, math.inf
                 return Pause("queued", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
-            # Wait out the back-off if this request saw only one failed load: earlier crashes also count towards it.
+            # If this request saw only one failed load, wait out the runners' back-off: earlier crashes also raised it.
             case NoRoom(reason="load_failed") if self._unready == 1:
                 if now < self._broken[1] + LONGEST_REST_SECONDS + GOSSIP_SECONDS:
                     return Pause("repairing", RETRY_SECONDS, KEEP_ALIVE_SECONDS)
@@ -247,7 +247,7 @@ class Retries:
         raise error
 
     def stalled(self, error: MeshinferError, now: float) -> Pause:
-        """Return the pause before retrying an otherwise final `error` that overloaded nodes may have caused.
+        """Return the pause before retrying a fatal `error` that may stem from overloaded nodes missing their pings.
 
         Raises `error` if such retries have continued for too long.
         """
@@ -270,7 +270,7 @@ class Retries:
 
 
 class Attempts(Retries):
-    """The attempts at one generation, and the response so far."""
+    """The retry state of one generation request, with the tokens generated so far."""
 
     def __init__(self, request: GenerateRequest, wait_seconds: float = 0.0) -> None:
         super().__init__(wait_seconds)

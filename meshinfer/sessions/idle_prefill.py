@@ -40,7 +40,7 @@ from meshinfer.wire.requests import GenerateRequest
 log = logging.getLogger(__name__)
 
 MOST_SECONDS = 300.0
-"""Time limit of an idle prefill, from the end of the response.
+"""Time limit for prefilling a chat's predicted next turn, counted from the end of the response.
 
 Raising it keeps the model loaded and its laptops awake for longer.
 """
@@ -51,14 +51,11 @@ It also delays their start after a response, so that a program that sends its ne
 prefill chunk.
 """
 RETRY_SECONDS = 2.0
-"""Minimum pause after an idle prefill has yielded to another session.
-
-Node cards take this long to show that session.
-"""
+"""Minimum pause after an idle prefill has yielded to another session, which gossip takes this long to report."""
 _MOST_TURNS = 4
 """Maximum number of conversations that wait for an idle prefill. Each holds its messages in memory."""
 _MOST_STARTS = 1024
-"""Maximum number of recent requests whose cache rules are remembered. Older requests get no idle prefill."""
+"""Number of recent requests for which a clear of the prefix cache can be detected. Older ones get no idle prefill."""
 _TAIL_TOKENS = 16
 """Number of trailing prompt tokens to ignore when checking whether a request continues a conversation.
 
@@ -100,7 +97,7 @@ class _Turn:
 
 
 class IdlePrefills:
-    """Runs the idle prefills of this origin, one at a time and the latest first."""
+    """Prefills the predicted next turns of this node's chats while it is idle: one at a time, the latest first."""
 
     def __init__(
         self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, routing: RequestRouting
@@ -147,7 +144,7 @@ class IdlePrefills:
         self._added.notify()
 
     def drop(self, model_id: ModelId) -> bool:
-        """Cancel a model's idle prefills. Return True if one was running, as node cards will briefly still count it."""
+        """Cancel a model's idle prefills. Return True if one was running: gossip will briefly show the model busy."""
         was_running = self._open_at is not None and self._open_at.placement.model_id == model_id
         self._turns = [each for each in self._turns if each.job.answered.model_id != model_id]
         self._scope.cancel()
@@ -230,7 +227,7 @@ class IdlePrefills:
                     raise QueueFull("another model uses its nodes")
                 await self._read_battery()
                 with trio.move_on_after(POLL_SECONDS):
-                    received = await anext(records, None)  # with a tuple as the default, CPython raises SystemError
+                    received = await anext(records, None)  # a tuple as `anext`'s default causes a SystemError
                     match received and received[1]:
                         case Prefilled(tokens=tokens):
                             position = tokens or position

@@ -55,7 +55,7 @@ class LayoutCache:
 
 @dataclass(kw_only=True)
 class LayoutQuery(Answering):
-    """A request without a prompt that queries the token layout of each image size, for `found` and `cache`."""
+    """A request without a prompt that asks the vision encoder for each image size's token layout, and caches it."""
 
     sizes: tuple[ImageSize, ...]
     found: dict[ImageSize, ImageLayout]

@@ -23,16 +23,16 @@ class Load:
 
     request: Place
     place: Callable[[Place], Awaitable[Instance]] | None
-    """Places the model as the user asked. None if the user only waits for `instance`, or for whatever replaces it."""
+    """Places the model as the user asked. None if the load only waits for an existing `instance` or its replacement."""
     instance: Instance | None = None
-    """The instance that the load follows, in its last known state."""
+    """The instance that the load is waiting for, in its last known state."""
     sign: Waiting | None = None
-    """The latest progress."""
+    """The load's latest progress report."""
 
 
 @dataclass(kw_only=True)
 class LoadAttempts(Answering):
-    """Makes attempts until the model of `load` is ready."""
+    """Carries out a user's request to load a model, retrying after failures until the model is ready."""
 
     load: Load
 

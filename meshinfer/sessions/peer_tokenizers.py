@@ -54,7 +54,7 @@ class _Buffer:
 
 
 class MeshTextLibrary(TextLibrary):
-    """A tokenizer library that falls back to a peer if it cannot load a tokenizer, and serves such peers in turn."""
+    """A tokenizer library that falls back to a peer if it cannot load a tokenizer, and also tokenizes for peers."""
 
     def __init__(
         self, load: Callable[[Path], TextSide], this_node: ThisNode, files: ModelFiles, absences: Callable[[], Absences]

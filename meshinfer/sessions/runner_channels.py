@@ -79,18 +79,18 @@ class InstanceKey:
     instance_id: InstanceId
     epoch: int
     placement_id: str
-    """Part of the key because two sides of a partition may each have made a placement with the same epoch."""
+    """Tells apart the placements that two sides of a network partition may each have made with the same epoch."""
 
 
 class InstanceChannels:
-    """The channels to one instance."""
+    """This node's connections to the first and the last pipeline stage of one instance."""
 
     def __init__(
         self, instance: Instance, first: OriginChannel, last: OriginChannel, called: Callable[[NodeId], str]
     ) -> None:
         self.instance = instance
         self._names = {node: called(node) for node in instance.placement.node_ids}
-        """Display names, taken now: once a node is lost, the mesh no longer knows its name."""
+        """The nodes' display names, copied up front because the mesh forgets a node's name once the node is lost."""
         leads = instance.placement.leads
         self._first, self._last = (leads[0].node_id, first), (leads[-1].node_id, last)
         self._channels = (self._first,) if first is last else (self._first, self._last)
@@ -120,9 +120,9 @@ class InstanceChannels:
         self.lost: str = ""
         """Why the channels are lost; empty while they work."""
         self.lost_node: NodeId | None = None
-        """The node whose machine or runner caused the loss, if one did."""
+        """The node whose machine or runner caused the loss of the channels, if any."""
         self._over = trio.CancelScope()
-        """Cancels `run`."""
+        """The cancel scope of `run`, which is cancelled when the channels are lost."""
         self.idle_since: float = trio.current_time()
 
     @property
@@ -232,7 +232,7 @@ class InstanceChannels:
             self._lose(str(error), node)
 
     def _next_record(self) -> tuple[_ToStage, OriginRecord] | None:
-        """The record to send next, and to which stage. Cancels go first: they are small and free memory there."""
+        """The next record to send, and its stage. Cancellations go first: they are small and free stage memory."""
         if self._to_cancel:
             stage, session_id = self._to_cancel.popleft()
             return stage, CancelSession(session_id)

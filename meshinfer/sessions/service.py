@@ -60,7 +60,7 @@ EMBEDDINGS_PER_REQUEST = 16
 The limit is higher because some clients send a request for each chunk of a document, all at once.
 """
 _USUAL_STALL_BYTES = 40e9
-"""The largest model whose weights a cold step can page in within the default `request_stall_seconds`.
+"""Size of the largest model whose first step can page in its weights within the default `request_stall_seconds`.
 
 Larger models get proportionally more time.
 """
@@ -188,7 +188,7 @@ class Sessions:
         return [found[size] for size in sizes]
 
     async def load(self, load: Load) -> None:
-        """Carry out `load` until its model is ready. Raises the errors of `generate`."""
+        """Load a model as `load` requests, and return when it is ready. Raises the errors of `generate`."""
         place, session_id = load.request, SessionId(uuid.uuid4().hex)
         request = GenerateRequest(
             session_id, place.model_id, (), 1, (), Sampling(seed=0), place.workload, 0.0, cache_salt=""

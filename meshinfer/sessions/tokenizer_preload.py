@@ -50,7 +50,7 @@ async def load_tokenizers_ahead(
                 continue
             try:
                 await load(await text_directory(model_id))
-            except MeshinferError as error:  # the first request tries again, and reports it
+            except MeshinferError as error:  # the first request loads the tokenizer again, and reports any error
                 log.debug("the tokenizer of %s is not loaded ahead: %s", model_id, error)
         await watch.changed()
 
@@ -75,7 +75,7 @@ def _served_nearby(this_node: ThisNode) -> frozenset[ModelId]:
 
 
 def _promised_unused_bytes(this_node: ThisNode) -> int:
-    """The memory that the seats of this node were promised and do not use yet."""
+    """The RAM that is reserved for this node's seats but not yet resident."""
     card = this_node.own_card()
     if card.has_discrete_gpu:
         return 0  # the seats use GPU memory, not RAM

@@ -1,4 +1,4 @@
-"""Decides which instance computes which inputs of this node's requests. Pure.
+"""Decides which model instance computes which inputs of this node's embedding requests. Pure.
 
     job (a request) ──split into──▶ batches ──sent to──▶ lanes (instances), each with a few in flight
 
@@ -23,7 +23,7 @@ from meshinfer.wire.embeddings import EmbedRequest
 from meshinfer.wire.records import MAX_BATCH_INPUTS, MAX_OPEN_BATCHES, MAX_VECTOR_BYTES, priority_class
 
 SHORT_TOKENS = 512
-"""A job of up to this many tokens counts as a query, which overtakes bulk work."""
+"""An embedding request of up to this many tokens counts as an interactive query, which overtakes bulk requests."""
 BATCH_SECONDS = 0.25
 """Target compute time of one batch. Smaller batches raise the origin's overhead per input."""
 LEAST_BATCH_SECONDS = 0.05
@@ -105,10 +105,10 @@ class Lane:
     flights: list[Flight] = field(default_factory=list[Flight])
     """The batches in flight, in the order in which they were sent."""
     since: float = -math.inf
-    """When the lane last returned a batch, or received one while idle."""
+    """When the instance last returned a batch, or received one while idle."""
     tokens: float = 0.0
     seconds: float = 0.0
-    """`tokens` and `seconds` are exponentially decayed sums, whose ratio is the lane's speed. 0 means not measured."""
+    """`tokens` and `seconds` are exponentially decayed sums, whose ratio is the instance's speed. 0 if unmeasured."""
 
     @property
     def rate(self) -> float:
@@ -129,13 +129,13 @@ class Lane:
 
 
 class Dispatch:
-    """Schedules the jobs of one model version on its lanes. `vector_bytes` is the size of one output vector."""
+    """Schedules one model version's embedding requests on its instances. `vector_bytes` is the size of one vector."""
 
     def __init__(self, vector_bytes: int) -> None:
         self.lanes: list[Lane] = []
         """The available instances.
 
-        Among equally fast lanes the first is preferred, so that the others can become idle.
+        Among equally fast instances the first is preferred, so that the others can become idle.
         """
         self._vector_bytes = vector_bytes
         self._waiting: dict[bool, dict[tuple[int, str], deque[EmbedJob]]] = {False: {}, True: {}}
@@ -144,14 +144,14 @@ class Dispatch:
         self._unsent_tokens = {False: 0, True: 0}
         self._abandoned: list[Flight] = []
         self._best_rate = ASSUMED_TOKENS_PER_SECOND
-        """Tokens per second of the fastest measured lane.
+        """Tokens per second of the fastest measured instance.
 
-        The last value is retained while no lane has a measurement.
+        The last value is retained while no instance has a measurement.
         """
 
     @property
     def backlog_seconds(self) -> float:
-        """How long the unsent inputs would take on the present lanes."""
+        """How long the unsent inputs would take on the available instances."""
         rate = sum(lane.rate for lane in self.lanes)
         return sum(self._unsent_tokens.values()) / rate if rate else 0.0
 
@@ -159,7 +159,7 @@ class Dispatch:
         self._queue(job, job.unsent)
 
     def remove(self, job: EmbedJob) -> None:
-        """Stop working on a job."""
+        """Drop a job's unsent inputs, and abandon its batches in flight."""
         clients, client = self._waiting[job.is_bulk], job.queue_key
         if job.unsent:
             self._unsent_tokens[job.is_bulk] -= sum(job.lengths[index] for index in job.unsent)
@@ -193,7 +193,7 @@ class Dispatch:
         flight.lane.flights.remove(flight)
         batch.flights.remove(flight)
         for other in batch.flights[:]:
-            # If the instance that lost the race is overdue, lower its speed estimate.
+            # If another instance is overdue with a duplicate of this batch, lower that instance's speed estimate.
             if batch.tokens < other.lane.rate * (now - other.lane.since):
                 other.lane.measure(batch.tokens, now)
             self._abandon(other)
@@ -208,7 +208,7 @@ class Dispatch:
         return abandoned
 
     def assign(self, now: float) -> list[Flight]:
-        """Assign batches to lanes, and return the new assignments for the caller to send."""
+        """Assign batches to instances, and return the new assignments for the caller to send."""
         self._best_rate = max((lane.rate for lane in self.lanes if lane.seconds), default=self._best_rate)
         for lane in self.lanes:
             if not lane.flights and now > lane.since + FORGET_SECONDS:
@@ -237,11 +237,11 @@ class Dispatch:
         self._abandoned.append(flight)
 
     def _rates(self) -> dict[Lane, float]:
-        """Return each lane's speed. An unmeasured lane counts as the fastest, so that it gets work and is measured."""
+        """Return each instance's speed. An unmeasured one counts as the fastest, so it gets work and is measured."""
         return {lane: lane.rate if lane.seconds else self._best_rate for lane in self.lanes}
 
     def _next_batch(self, lane: Lane, *, is_bulk: bool) -> InputBatch | None:
-        """Cut the lane's next batch from the job whose turn it is. None if the lane should wait."""
+        """Build an instance's next batch from the next job in round-robin order. None if the instance should wait."""
         clients = self._waiting[is_bulk]
         if not clients or not _has_room(lane, is_bulk=is_bulk):
             return None

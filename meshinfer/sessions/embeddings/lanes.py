@@ -1,4 +1,4 @@
-"""Sends an embedder's batches to its instances, as `dispatch` decides, and requests more instances (`scaling`)."""
+"""Sends embedding batches to a model's instances, as `dispatch` decides, and requests more instances (`scaling`)."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ class _Waiter:
 
 
 class Lanes:
-    """Runs this node's jobs on the instances of one model version. `run` must be running meanwhile.
+    """Runs this node's embedding requests on the instances of one model version. `run` must be running meanwhile.
 
     Args:
         this_node: the agent.
         planner: places further instances.
         channels: the connections to the runners.
         placement: the placement of any instance of this version.
-        card: the embedder card of this version.
+        card: the embedding model's task and vector size.
         nursery: runs the tasks of the batches in flight.
     """
 
@@ -126,7 +126,7 @@ class Lanes:
             await self._jobs[job].woken.wait()
 
     def _refresh(self, ready: Instance | None = None) -> None:
-        """Add and remove lanes to match the ready, reachable instances in this node's view."""
+        """Update the dispatcher's list of instances to those that are ready and reachable from this node."""
         node, now = self._this_node, trio.current_time()
         self._retry_at = {key: at for key, at in self._retry_at.items() if at > now}
         found = [

@@ -74,7 +74,7 @@ class Scaling:
         self._served_at: dict[NodeId, float] = {}
 
     def saw(self, instances: Iterable[Instance]) -> None:
-        """Record the instances that serve now."""
+        """Record which nodes serve the model now, so that a node that evicts it is not asked again at once."""
         self._served_at |= {each.placement.seats[0].node_id: trio.current_time() for each in instances}
 
     def is_due(self, inputs: int, backlog_seconds: float) -> bool:

@@ -33,7 +33,7 @@ from meshinfer.wire.requests import GenerationFailed, Waiting
 
 
 class EmbedRequests:
-    """Serves embedding requests, with one `Lanes` per model version. Their tasks run in `nursery`."""
+    """Serves embedding requests, with one dispatcher (`Lanes`) per model version, whose tasks run in `nursery`."""
 
     def __init__(
         self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, nursery: trio.Nursery
@@ -43,7 +43,7 @@ class EmbedRequests:
         self._channels = channels
         self._nursery = nursery
         self._lanes: dict[tuple[ModelId, str], Lanes] = {}
-        """The `Lanes` of each model version in use, by model id and digest."""
+        """The batch dispatcher of each model version in use, by model id and digest."""
 
     async def embed(self, request: EmbedRequest, progressed: Callable[[], None]) -> bytes:
         """The vectors of all inputs, in their order. `progressed` is called for each sign of progress."""

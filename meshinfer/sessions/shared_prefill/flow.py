@@ -1,4 +1,4 @@
-"""Decides when the next chunk of a shared prefill starts, and when the helpers cost more time than they save. Pure."""
+"""Decides when a shared prefill's next chunk starts, and when the helper nodes cost more time than they save. Pure."""
 
 from __future__ import annotations
 
@@ -10,27 +10,24 @@ from meshinfer.planning.shared_prefill import PrefillPlan
 from meshinfer.wire.prefill import PrefillChunk, SnapshotUse
 
 LAG_SECONDS = 3.0
-"""How far copying blocks to the decoder may lag behind computing them.
+"""How far copying KV blocks from a prefill helper to the decode node may lag behind computing them.
 
 At most this much work is lost if a helper fails.
 """
 PATIENCE_SECONDS = 3.0
-"""How far a shared prefill may lag behind what the decoder would achieve alone before a helper is dropped.
+"""How far a shared prefill may lag behind what the decode node would achieve alone before a helper node is dropped.
 
 A lower value would drop helpers during brief Wi-Fi stalls.
 """
 ROLLING_SECONDS = 5.0
-"""Minimum interval between rolling snapshots.
-
-A recurrent model continues from the latest snapshot if a helper is lost.
-"""
+"""Minimum interval between periodic snapshots of recurrent state, from which a prefill resumes if a helper is lost."""
 _ROLLING_SHARE = 0.1
-"""Maximum share of the link's time spent on sending rolling snapshots."""
+"""Maximum share of the link's time spent on sending periodic snapshots of recurrent state."""
 _LEAST_MEASURED_CHUNKS = 2
 
 
 class PrefillFlow:
-    """Tracks each stage's progress through a shared prefill, in chunks. The last stage is the decoder.
+    """Tracks each stage's progress through a shared prefill, in chunks. The last stage is the decode node.
 
     Args:
         snapshots: the positions of planned snapshots. None for a model that needs none.
@@ -52,14 +49,14 @@ class PrefillFlow:
         self._seconds: list[list[float]] = [[] for _ in plan.shares]
         """For each stage, the compute time of every chunk that it has finished."""
         self.delivered = [0] * len(plan.shares)
-        """For each stage, the number of chunks whose blocks have reached the decoder's store."""
+        """For each stage, the number of chunks whose KV blocks have reached the decode node's disk."""
         self._alone_chunk_seconds = plan.alone_seconds * plan.chunk_tokens / len(positions)
         self._snapshot_at = now
         self._deadline = now + self._patience_seconds + restore_seconds
 
     @property
     def position(self) -> int:
-        """The length of the prompt prefix that the decoder can restore from its store."""
+        """The length of the prompt prefix that the decode node can restore from its disk cache."""
         done = self.chunks[: min(self.delivered)]
         return next((each.end for each in reversed(done) if each.snapshot or self._snapshots is None), self._start)
 
@@ -76,7 +73,7 @@ class PrefillFlow:
     def deadline(self) -> float:
         """The time at which the shared prefill is abandoned as too slow.
 
-        Each finished chunk extends the deadline by the time that the decoder would have needed for it alone.
+        Each finished chunk extends the deadline by the time that the decode node would have needed for it alone.
         """
         return self._deadline
 
@@ -119,10 +116,7 @@ class PrefillFlow:
             self._deadline = min(self._deadline + alone_seconds, now + self._patience_seconds)
 
     def slowdowns(self) -> dict[NodeId, float]:
-        """Return each helper's measured time relative to the decoder's for equal work.
-
-        Empty if too few chunks have run.
-        """
+        """Return each helper node's time for equal work relative to the decode node's. Empty if too few chunks ran."""
         count = len(self._seconds[-1])
         *helpers, decoder = (
             sum(own[:count]) / share for own, share in zip(self._seconds, self._plan.shares, strict=True)

@@ -15,12 +15,12 @@ REST_SECONDS = 4.0
 After a failure the back-off is twice as long, and it quadruples with each further failure.
 """
 MEMORY_SECONDS = 600.0
-"""How long a helper's measured speed stays valid, and the longest back-off.
+"""How long a prefill helper's measured speed stays valid, and its longest back-off after failures.
 
 Raising it excludes a temporarily slow laptop for longer after it has recovered.
 """
 LOAD_SECONDS = 60.0
-"""Minimum interval between requests for helpers to load layers, so that varying speeds cause no constant reloads."""
+"""Minimum interval between asking prefill helpers to load layers, so that noisy speeds cause no constant reloads."""
 
 
 class HelperBook:
@@ -28,14 +28,14 @@ class HelperBook:
 
     def __init__(self) -> None:
         self._slowdowns: dict[NodeId, tuple[float, float]] = {}
-        """Each helper's slowdown relative to the decoder, with the time of its measurement."""
+        """Each prefill helper's slowdown relative to the decode node, with the time of its measurement."""
         self._failures: Counter[NodeId] = Counter()
         self._rests_until: dict[NodeId, float] = {}
         self._loaded_at = -math.inf
         self._refused_at: dict[NodeId, float] = {}
 
     def slowdowns(self, now: float) -> dict[NodeId, float]:
-        """Return each helper's slowdown relative to the decoder, if it was measured within `MEMORY_SECONDS`."""
+        """Return each prefill helper's slowdown relative to the decode node, if measured within `MEMORY_SECONDS`."""
         return {node: slowdown for node, (slowdown, at) in self._slowdowns.items() if now < at + MEMORY_SECONDS}
 
     def resting(self, now: float) -> set[NodeId]:

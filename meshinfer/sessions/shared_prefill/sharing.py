@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 MOST_RUNS = 8
 """Maximum number of shared prefill plans that one request tries. Each new plan restores the prefix from disk."""
 POLL_SECONDS = 1.0
-"""Least time between two searches for helpers while a session prefills alone."""
+"""Minimum interval between searches for idle nodes that could share a running prefill."""
 REPLAN_SECONDS = 20.0
 """Newly loaded helpers join a running shared prefill only if more than this time remains, because the pipeline has to
 drain and refill.
@@ -61,7 +61,7 @@ class PrefillSharing(TaskHost):
     def __init__(self, calls: PrefillCalls, busy_nodes: Callable[[GenerateRequest], set[NodeId]]) -> None:
         self.calls, self._node, self.busy_nodes = calls, calls.this_node, busy_nodes
         self._books: dict[tuple[str, NodeId], HelperBook] = {}
-        """The helpers' speeds and back-offs, by model digest and decoder node."""
+        """The prefill helpers' measured speeds and back-offs, by model digest and decode node."""
 
     def book_of(self, instance: Instance) -> HelperBook:
         return self._books.setdefault(
@@ -96,9 +96,9 @@ class PrefillSharing(TaskHost):
         return plan and (query, plan)
 
     async def grow_helpers(self, query: PrefillQuery, plan: PrefillPlan) -> None:
-        """Grow the KV pool of each extra instance that acts as a helper, so that it holds the prompt.
+        """Grow the KV pool of each model replica that helps with the prefill, so that the prompt fits in it.
 
-        If the helper is a standby, its own node grows the pool.
+        If a standby runner helps instead, its own node grows the pool.
         """
         helpers = {(seat.node_id,) for seat in plan.helpers}
         with trio.move_on_after(plan.gain_seconds / 4):
@@ -147,7 +147,7 @@ class SharedPrefill:
         return cached_tokens if self._cached_tokens is None else min(cached_tokens, self._cached_tokens)
 
     async def run(self, instance: Instance, cached_tokens: int, progress: Callable[[int], None]) -> None:
-        """Prefill with helpers for as long as that is faster. `cached_tokens` is the expected cache hit."""
+        """Share the prefill with idle nodes while that is faster. `cached_tokens` is the expected prefix cache hit."""
         if not self._is_due:
             self._position = self._expected_tokens = cached_tokens
         self._is_due, book = False, self._sharing.book_of(instance)
@@ -173,7 +173,7 @@ class SharedPrefill:
                 stages.close()
 
     async def is_due(self, instance: Instance, position: int) -> bool:
-        """Whether to cancel a session that has prefilled alone up to `position`, and continue with helpers in `run`."""
+        """Whether to cancel a session that has prefilled up to `position`, and share the rest with idle nodes."""
         if trio.current_time() < self._poll_at:
             return False
         self._poll_at = trio.current_time() + POLL_SECONDS
@@ -182,7 +182,7 @@ class SharedPrefill:
         self._position = max(self._position, position)
         self._is_due = await self._plan(instance, busy) is not None
         if self._is_due and self._cached_tokens is None:
-            # Use the expected cache hit: a lookup would include what the session itself has computed.
+            # Report the predicted prefix cache hit: a lookup now would also count this session's own prefill.
             self._cached_tokens = self._expected_tokens
         return self._is_due
 
@@ -268,7 +268,7 @@ class SharedPrefill:
 
 
 def _loaded_helpers(topology: Topology, instance: Instance) -> set[NodeId]:
-    """The nodes with a helping runner for the instance. Empty until all of them have loaded."""
+    """The nodes that hold layers to share the instance's prefills. Empty until all of them have finished loading."""
     reports = {
         node.node_id: each
         for node in topology.nodes

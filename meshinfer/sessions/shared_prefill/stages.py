@@ -48,7 +48,7 @@ OPEN_SECONDS = 8.0
 The reply can be slow, because the runner first finishes its current step and writes the KV blocks of ended sessions.
 """
 COPY_SECONDS = 0.75
-"""Interval between block copies from one helper.
+"""Interval between copies of KV blocks from one prefill helper to the decode node.
 
 Each copy costs a TLS handshake, but a longer interval loses more work if a helper fails.
 """
@@ -88,11 +88,11 @@ class PrefillStages:
         self._channels: dict[int, InstanceChannels] = {}
         self._records: dict[int, trio.MemoryReceiveChannel[ReceivedRecord]] = {}
         self._stored = [0] * len(self._seats)
-        """For each stage, the number of chunks whose blocks are in that stage's own store."""
+        """For each stage, the number of chunks whose KV blocks are on that stage's own disk."""
         self._changes = ChangeSignal()
 
     async def open(self, outline: PromptOutline) -> PrefillOpened:
-        """Reserve all runners. Returns the decoder's reply."""
+        """Open the shared prefill on every stage's runner. Returns the reply of the last stage, the decode node."""
         seconds = min(OPEN_SECONDS, max(2.0, self._plan.gain_seconds))
         await self._together(
             [(stage, partial(self._open, stage, outline)) for stage in range(len(self._seats))], seconds
@@ -104,7 +104,7 @@ class PrefillStages:
         return decoder
 
     async def catch_up(self, position: int, seconds: float) -> None:
-        """Copy the KV blocks up to `position` from the decoder to each helper that lacks them, within `seconds`."""
+        """Copy the KV blocks up to `position` from the decode node to each helper that lacks them, within `seconds`."""
         chain = self._names.chain(position, with_state=self.opened[self._last].needs_snapshots) if position else []
 
         async def copy(stage: int) -> None:
@@ -173,7 +173,7 @@ class PrefillStages:
             self._changes.notify()
 
     async def _deliver(self, stage: int, flow: PrefillFlow) -> None:
-        """Copy a helper's blocks to the decoder every `COPY_SECONDS`, or at once after the last chunk is sent."""
+        """Copy a helper's KV blocks to the decode node every `COPY_SECONDS`, or at once after the last chunk."""
         while True:
             while flow.delivered[stage] == self._stored[stage]:
                 await self._changes.wait()
