@@ -100,15 +100,15 @@ class AutoDrafts:
         has_cut: bool,
         may_reload: bool = False,
     ) -> list[Plan]:
-        """Add a draft model to each plan where possible. `has_cut` means that the model has been placed before.
+        """Add a draft model to each plan where possible. With `has_cut`, an earlier layer split must be kept.
 
         With `may_reload`, a runner that is already loaded may get a draft model too, although it must then reload.
         """
         if not any(takes_auto_draft(each.placement, topology) for each in plans):
             return list(map(_plain, plans))
         first = plans[0].placement
-        # Count `speculative_decoding` as switched on only if a node that had it off is still in the plan. If that node
-        # was lost, this is a failover, which must keep the other runners.
+        # Count `speculative_decoding` as newly switched on only if a node that had it off is still in the plan. If that
+        # node was lost, the plan is a failover, which must not reload the surviving runners to add a draft model.
         if is_switched_on := any(node in first.node_ids for node in self._were_off.get(card.model_id, ())):
             request = request or Place(
                 card.model_id, Workload(first.context_tokens, first.concurrency), Constraints.like(first)
@@ -143,7 +143,7 @@ class AutoDrafts:
         return max(request.least_pool_tokens if request.replaces else chosen, placement.needed_tokens + HEADROOM_TOKENS)
 
     async def run(self) -> None:
-        """Compare vocabularies and copy draft models ahead of the next load, until cancelled."""
+        """Find stored draft models with a matching vocabulary, and copy them before the next load, until cancelled."""
         node, known, tried = self._node, set[tuple[ModelId, str]](), set[InstanceId]()
         async with trio.open_nursery() as nursery:
             self._stored = stored = StoredDrafts(node, nursery)
@@ -164,7 +164,7 @@ class AutoDrafts:
                         tried.add(instance.instance_id)
                         nursery.start_soon(self._copy_ahead, stored, instance)
                 known, tried = held, tried & {each.instance_id for each in own}
-                if not own:  # otherwise poll, because the end of a session is not signalled
+                if not own:  # poll while this node has seats, because no event signals the end of a session
                     await watch.changed()
                 await sleep_to_tick(LOOK_SECONDS)
 
@@ -185,7 +185,7 @@ class AutoDrafts:
             await watch.changed()
 
     async def _copy_ahead(self, stored: StoredDrafts, instance: Instance) -> None:
-        """Copy the draft model that this node's seat would run if it had the files."""
+        """Fetch the files of the draft model that this node's seat could run at the model's next load."""
         node, placement = self._node, instance.placement
         topology = with_memory_of(node.mesh.topology(), instance.instance_id)
         if placement.auto_draft or not takes_auto_draft(placement, topology):
@@ -239,7 +239,7 @@ def _with_best(
 
 
 def _loaded(placement: Placement, seat: Seat, topology: Topology) -> list[AutoDraft | None]:
-    """For each runner that has the layers of `seat`, the automatic draft model of its placement."""
+    """For each runner that has already loaded the layers of `seat`: its automatic draft model, or None."""
     node = topology.by_id[seat.node_id]
     running = {(each.placement_id, each.seat_index) for each in node.seats if each.state not in {"leased", "failed"}}
     same = (each for each in node.placements if each.model_digest == placement.model_digest and seat in each.seats)

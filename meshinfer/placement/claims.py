@@ -36,33 +36,33 @@ from meshinfer.node.this_node import ThisNode
 from meshinfer.topology.card import MAX_CLAIMS, MemoryClaim, NodeCard
 
 _LOAD_BYTES_PER_SECOND = 50e6
-"""A model's time slice lasts as long as reading the largest model at this rate.
+"""Models that compete for memory get time slices, each as long as reading the largest model at this rate.
 
 That is about ten times as long as loading that model from an SSD.
 """
 _TURN_SECONDS = 20.0, 300.0
-"""The shortest and longest time slice. Longer ones waste less time on loads, but other models' users wait longer."""
+"""Bounds of a model's time slice in contested memory. Longer slices need fewer reloads, but delay other models."""
 _GAP_TURNS = 0.1
 """During its time slice, a model is evicted only after it has been idle for this fraction of the slice.
 
 This keeps it loaded in the gap between two consecutive requests.
 """
 _ORDINARY_TURNS, _STARVED_TURNS = 6, 12
-"""Time slices of waiting after which a request is promoted to at least ordinary priority, and then above all others."""
+"""Priority aging: time slices of waiting for memory before a request gets ordinary priority, and then the highest."""
 _KEPT_TURNS = 0.25
 """Once it runs, a request keeps the priority that it has gained by waiting for this fraction of a time slice."""
 _STARVED_RANK = -2
 _REVIEW_SECONDS = 0.25
-"""How often claims are re-evaluated while there are any, because priorities age and time slices expire."""
+"""How often pending claims on busy models' memory are re-evaluated, because priorities age and time slices expire."""
 _KEEP_ALIVE_SECONDS = 1.0
 _MOST_FOLLOWING_SECONDS = 10.0
-"""Maximum time between a request's attempts while another request for the same model retries on its behalf."""
+"""Maximum retry interval of a request that waits for memory while another request for its model does the retrying."""
 
 _Verdict = Literal["run", "hold", "preempt"]
 
 
 def model_bytes(cards: Iterable[NodeCard], model_ids: Collection[str]) -> int:
-    """The file size of the largest of these models. 0 if no card names one."""
+    """The file size of the largest model in `model_ids`. 0 if no node stores any of them."""
     sizes = [0]
     for card in cards:
         sizes += (each.file_bytes for each in card.models if each.model_id in model_ids)
@@ -77,7 +77,7 @@ def _rank(urgency: int, waited_turns: float) -> int:
 
 
 def _verdict(claim: MemoryClaim, work: MemoryClaim, *, has_turn: bool, is_draining: bool) -> _Verdict:
-    """Decide whether `claim` preempts a request, holds it back or lets it run. `work` is the request, as a claim.
+    """Decide whether another model's `claim` on memory preempts the request `work`, delays it or lets it run.
 
     While `is_draining`, a claim that was promoted by waiting also holds back requests of a more urgent class.
     """
@@ -94,20 +94,20 @@ def _verdict(claim: MemoryClaim, work: MemoryClaim, *, has_turn: bool, is_draini
 
 @dataclass(frozen=True, slots=True)
 class _LastClaim:
-    """The latest claim for a model that is still loaded."""
+    """The latest claim on memory that was made for a model that is still loaded."""
 
     urgency: int
     seen_at: float
     was_contested: bool
-    """Whether the claim had to wait for a busy model. Only then does the claiming model get a time slice."""
+    """Whether the model had to wait for a busy model's memory. Only then does it get a protected time slice."""
 
 
 @dataclass(eq=False, slots=True)
 class ModelUse:
-    """One request's use of its model. `MemoryClaims` changes it."""
+    """One request's state in the competition of models for memory. `MemoryClaims` updates it."""
 
     work: MemoryClaim
-    """The request's claim on other models' memory, in the form in which a card announces it."""
+    """The request's claim on other models' memory, in the form in which this node gossips it."""
     is_claiming: bool = False
     waiting_since: float = math.inf
     running_since: float = math.inf
@@ -116,7 +116,10 @@ class ModelUse:
 
 
 class MemoryClaims:
-    """Announces the claims of this node's requests, and applies all nodes' claims to them. `run` must be running."""
+    """Decides by priority which model gets contested memory. `run` must be running.
+
+    It gossips the memory claims of this node's requests, and delays or preempts them for the claims of any node.
+    """
 
     def __init__(self, this_node: ThisNode) -> None:
         self._this_node = this_node
@@ -125,10 +128,7 @@ class MemoryClaims:
         self._last: dict[str, _LastClaim] = {}
         self._seen: list[MemoryClaim] = []
         self._risen_since = math.inf
-        """The time since which some claim in the mesh has been promoted above its urgency by waiting.
-
-        Infinite if none is.
-        """
+        """Since when priority aging has raised some request that waits for memory, on any node. Infinite if none."""
         self._announced: tuple[MemoryClaim, ...] = ()
         self._changes = ChangeSignal()
 
@@ -145,7 +145,7 @@ class MemoryClaims:
     def using(
         self, model_id: str, urgency: int = 0, *, is_guest: bool = False, respects_turns: bool = True
     ) -> Generator[ModelUse]:
-        """Register a request. `urgency` is its `priority_class`. Leaving the context withdraws its claim."""
+        """Register a request, whose `priority_class` is `urgency`. Leaving the context withdraws its memory claim."""
         use = ModelUse(MemoryClaim(model_id, (), urgency, urgency, is_guest, respects_turns))
         self._uses[use] = None
         try:
@@ -155,7 +155,7 @@ class MemoryClaims:
             del self._uses[use]
 
     async def await_turn(self, use: ModelUse, keep_alive: Callable[[], None]) -> trio.CancelScope:
-        """Wait while claims hold a new or preempted request back. Returns the scope for its attempts."""
+        """Delay a new or preempted request while other models claim its model's memory. Returns its cancel scope."""
         self._withdraw(use)
         now = trio.current_time()
         if now >= use.running_since + _KEPT_TURNS * self._turn_seconds():
@@ -193,12 +193,12 @@ class MemoryClaims:
             self._changes.notify()
 
     def begin(self, use: ModelUse) -> None:
-        """Record that a request has its instance."""
+        """Record that a request has a ready instance, and withdraw its claim on other models' memory."""
         self._withdraw(use)
         use.running_since = min(use.running_since, trio.current_time())
 
     async def pause(self, use: ModelUse, keep_alive: Callable[[], None]) -> None:
-        """Delay the next attempt of a low-priority request that has a claim.
+        """Delay the next attempt of a low-priority request that waits for a busy model's memory.
 
         Each attempt runs the planner, and a batch's forty requests may wait for an hour while a chat has the memory.
         """
@@ -281,8 +281,8 @@ class MemoryClaims:
             self._last = {model_id: each for model_id, each in self._last.items() if model_id in loaded}
         for model_id in {each.model_id for each in self._seen}:
             own = [each for each in self._seen if each.model_id == model_id]
-            # A model's requests withdraw their claims one by one as they get the instance, so merge the remaining
-            # claims with the earlier ones.
+            # A model's requests withdraw their memory claims one by one as they start. Merge with the previous record,
+            # so that the model keeps the highest priority among them.
             earlier = self._last.get(model_id) if any(each.model_id == model_id for each in before) else None
             urgency = min(*(each.urgency for each in own), earlier.urgency if earlier else math.inf)
             was_contested = any(each.holders for each in own) or bool(earlier and earlier.was_contested)

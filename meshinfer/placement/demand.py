@@ -46,12 +46,12 @@ it loads models for queues that would have drained soon."""
 RETRY_SECONDS = 30.0
 """Minimum interval between attempts to add an instance of the same model, because there may be no memory for one."""
 SPARE_SECONDS = 60.0
-"""Idle time after which an embedder's extra instance, or an instance added for queued requests, is freed.
+"""Idle time after which an embedding model's additional replica, or a replica added for queued requests, is freed.
 
 Raising it withholds the memory from other models for longer.
 """
 EXTRA_SECONDS = 600.0
-"""Idle time after which a language model's extra instance is freed.
+"""Idle time after which a language model's additional replica, which serves parallel requests, is freed.
 
 The timeout is long because coding agents pause for minutes. Another model that needs the memory can evict the instance
 sooner.
@@ -116,7 +116,7 @@ class Demand:
                 self._keep_alive.forget_unloaded()
                 self._planner.slots.forget_unloaded()
                 if any(map(self._planner.is_extra, own)):
-                    # An extra instance must yield its memory at once, and a dormant node notices a shortage late.
+                    # Keep polling at the full rate: an additional replica must be freed at once if memory runs short.
                     self._this_node.dormancy.note_activity()
                 for instance in own:
                     if self._is_unneeded(instance):

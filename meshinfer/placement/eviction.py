@@ -59,16 +59,16 @@ Clients often request another model straight after a response. Runners report th
 finished session may still be counted.
 """
 EVICT_SECONDS = 10.0
-"""Timeout for an eviction: the runners of all nodes have to exit, and the cards have to show the free memory."""
+"""Timeout for an eviction: the runners on all nodes have to exit, and gossip has to report the freed memory."""
 EVICTION_ROUNDS = 3
 """Maximum attempts to place a model while other models are loading or unloading.
 
 After the last attempt, the request waits for those models to become idle.
 """
 POLL_SECONDS = 0.05
-"""Interval at which a first stage checks whether its instance has become idle. The view does not signal that."""
+"""Interval at which a first stage checks whether its instance has become idle, which no event signals."""
 EXTRA_IDLE_SECONDS = 1e9
-"""The idle time that a replaceable extra instance reports, so that it is evicted first."""
+"""The idle time reported for a model's redundant replica, so that LRU eviction picks it first."""
 
 
 class MemoryInUse(NoRoom):
@@ -129,7 +129,7 @@ class Eviction:
     # --- the origin -----------------------------------------------------------------------------
 
     async def place_first(self, asks: Sequence[Place], evicts: bool, sparing: int | None = None) -> Placed:
-        """Place the first of `asks` that fits. All are requests for the same model, with decreasing memory needs.
+        """Place the first of `asks` that fits: placement requests for one model, with decreasing memory needs.
 
         Args:
             asks: at least one placement request.
@@ -166,14 +166,14 @@ class Eviction:
         return without if needs_fallback else asks
 
     async def could_fit(self, asks: Sequence[Place]) -> bool:
-        """Whether the smallest request in `asks` would fit after all evictions, with `last_resorts` allowed."""
+        """Whether the smallest of `asks` would fit with all evictions and fallbacks, such as an 8-bit KV cache."""
         for ladder in ladders_for(asks):
             if await self._planner.fits(ladder.asks[-1], self._evictable(asks[-1].model_id)):
                 return True
         return False
 
     async def _lacks_memory(self, request: Place) -> bool:
-        """Whether to try `last_resorts`: evictions cannot make `request` fit."""
+        """Whether `request` would not fit even after all evictions, so that a fallback must be tried."""
         return not await self._planner.fits(request, self._evictable(request.model_id))
 
     async def _place_first(self, ladder: Ladder, evicts: bool) -> Placed:
@@ -207,8 +207,8 @@ class Eviction:
                 with suppress(NoRoom):
                     return await self._place(found[0])
                 await self._await_other_holders(model_id)
-            # If the planner rejects a request that fits in this node's view, some node may be unresponsive, and another
-            # round can evict models on other nodes. Or the planner has not yet seen an eviction by another origin.
+            # Retry if the planner rejects a request that fits in this node's view. Either a node is unresponsive, and
+            # the next round can evict elsewhere, or the planner has not yet seen another origin's eviction.
             may_succeed_later = found and (before or failure.reason == "memory") and rounds_left
             if self._holders(model_id) != before or may_succeed_later:
                 continue
@@ -227,9 +227,9 @@ class Eviction:
         await wait_for_view(self._this_node.mesh, lambda: not self._holders(model_id) <= known, NEWS_SECONDS)
 
     async def _frees_drafts_and_slots(self, ladder: Ladder) -> bool:
-        """Free other instances' automatic draft models and extra slots if that avoids an eviction or a refusal.
+        """Free other instances' automatic draft models and autoscaled slots if that avoids an eviction or a refusal.
 
-        Returns whether any instance was selected for that.
+        Returns whether any instance was asked to free them.
         """
         usual, smallest, fits = ladder.in_free_memory[-1], ladder.asks[-1], self._planner.fits
         drafting = [
@@ -242,7 +242,7 @@ class Eviction:
                 return False
         for instance in drafting:
             seconds = NEWS_SECONDS
-            with suppress(MeshinferError):  # the instance has changed meanwhile
+            with suppress(MeshinferError):  # fails if the instance was placed again or deleted meanwhile
                 await self._planner.drop_draft_and_slots(instance)
                 seconds = ANNOUNCE_SECONDS
             await wait_for_view(self._this_node.mesh, partial(self._has_next_epoch, instance), seconds)
@@ -254,7 +254,7 @@ class Eviction:
         return new is None or (new.epoch > old.epoch and (new.state == "broken" or not new.has_uncommitted_seats))
 
     async def _evict_extras(self, asks: Sequence[Place]) -> None:
-        """Evict the extra instances whose memory the best placement needs."""
+        """Evict other models' redundant replicas whose memory the best placement needs."""
         extras = [each for each in self._others(asks[0].model_id) if self._planner.is_extra(each)]
         for request in asks if extras and asks[0].placement is None else ():
             preview = await self._planner.preview(
@@ -271,7 +271,7 @@ class Eviction:
                     for pool, need in seat.needs.items()
                     if seat.node_id in cards and need > cards[seat.node_id].free_bytes(pool)
                 }
-                with suppress(MemoryInUse):  # an extra instance may have become its model's last one
+                with suppress(MemoryInUse):  # a redundant replica may meanwhile be its model's only instance, and busy
                     await self._evict([each for each in extras if short & {*each.placement.node_ids}], request.model_id)
                 return
 
@@ -282,7 +282,7 @@ class Eviction:
         return await self._place(asks[-1])
 
     def _evictable(self, model_id: ModelId) -> list[Instance]:
-        """Instances that may be evicted for a model: outdated ones, extra ones, and those of models that no node pins."""
+        """Instances that may be evicted for a model: unpinned ones, redundant replicas, and those with old weights."""
         pinned, is_outdated = self._this_node.pinned(), self._this_node.is_outdated
         return [
             each
@@ -348,14 +348,14 @@ class Eviction:
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)
-        except (NoRoom, UnknownModel):  # pinned models are in the way, or the model is only on the hub
+        except (NoRoom, UnknownModel):  # pinned models hold the memory, or the model is not downloaded yet
             pass
         preview = await plans_without(evicted=victims)
         models = tuple(dict.fromkeys(each.placement.model_id for each in victims))
         return replace(preview, evicts=models) if preview.plans else preview
 
     async def _shortage(self, request: Place) -> NoRoom | None:
-        """Return an error stating what `request` lacks after all evictions: memory, disk space or a sound GPU. Or None."""
+        """The error for what `request` lacks after all evictions: memory, disk space or a working GPU. Else None."""
         if request.placement is not None:
             return None
         evicted = self._evictable(request.model_id)
@@ -394,7 +394,7 @@ class Eviction:
             await self.require_idle(instances, for_model)
 
     def _others(self, model_id: ModelId) -> list[Instance]:
-        """Instances that hold memory and cannot serve new requests for this model."""
+        """Instances that hold memory and belong to another model than `model_id`, or have its outdated weights."""
         return [
             each
             for each in self._this_node.instances()

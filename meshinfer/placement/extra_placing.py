@@ -1,6 +1,6 @@
-"""Places and grows the extra instances that this node's requests need (`request_routing`). They take only free memory.
+"""Places and grows extra instances: replicas of a model, in free memory, for parallel requests (`request_routing`).
 
-An extra instance is neither repaired nor handed over. Its node frees it (`demand`), and any model may evict it (`eviction`).
+An extra instance is neither repaired nor handed over. It is freed when idle (`demand`), or evicted (`eviction`).
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from meshinfer.planning.shared_prefill import shares_processor
 log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 120.0
-"""Minimum interval between starting extra instances of a model on the same node.
+"""Minimum interval between starting additional replicas of a model on the same node.
 
-Lowering it lets models evict each other's extra instances more often.
+Lowering it lets models evict each other's replicas more often.
 """
 MOST_NODES = 8
-"""Maximum number of idle nodes evaluated for an extra instance. Each takes about 3 ms."""
+"""Maximum number of idle nodes evaluated as hosts for a model's additional replica. Each takes about 3 ms."""
 SLOWER_STEP = 1.5
-"""Maximum ratio of an extra instance's predicted decode step time to the original instance's observed time.
+"""Maximum ratio of an additional replica's predicted decode step time to the original instance's observed time.
 
 Slower candidates are rejected. The limit applies only when the original's node has no measured speed.
 """
@@ -51,7 +51,7 @@ class _Start:
 
 
 class ExtraPlacing:
-    """Places and grows extra instances for this node's requests. `run` must be running to host these tasks."""
+    """Places additional model replicas for parallel requests, and grows their KV pools. `run` hosts the tasks."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
         self._node, self._planner = this_node, planner
@@ -70,7 +70,7 @@ class ExtraPlacing:
     def candidates(
         self, first: Instance, card: ModelCard, tokens: int, avoid: frozenset[NodeId]
     ) -> Iterator[tuple[Plan, float]]:
-        """Yield (plan, seconds until ready) for each extra instance of `first` that is loading or could be placed."""
+        """Yield (plan, seconds until ready) for each replica of `first` that is loading or could be placed."""
         node, now, topology = self._node, trio.current_time(), self._node.mesh.topology()
         model_id, reached = first.placement.model_id, within_reach(node) - avoid - node.blocked_paths.blocked(now)
         starts = {node_id: each for (model, node_id), each in self._starts.items() if model == model_id}
@@ -101,7 +101,7 @@ class ExtraPlacing:
                 yield plan, ready_seconds(plan, topology, card)
 
     def start(self, first: Instance, plan: Plan, load_seconds: float) -> trio.Event:
-        """Start placing an extra instance with `plan`, unless it is already loading.
+        """Start placing an additional replica of `first` with `plan`, unless it is already loading.
 
         The returned event is set when the instance is ready or has failed.
         """
@@ -114,10 +114,7 @@ class ExtraPlacing:
         return self._starts[key].done
 
     def grown(self, instance: Instance, card: ModelCard, tokens: int) -> Plan | None:
-        """Plan a single-seat instance with a KV pool of `tokens`.
-
-        None if the pool is that large already, or would not fit.
-        """
+        """Plan a single-seat instance's growth to a KV pool of `tokens`. None if needless, or if it would not fit."""
         placement = instance.placement
         if placement.pool_tokens >= tokens or len(placement.seats) > 1:
             return None
@@ -127,7 +124,7 @@ class ExtraPlacing:
         )
 
     async def grow(self, instance_id: InstanceId, card: ModelCard, tokens: int) -> None:
-        """Give an extra instance a pool of `tokens` if that fits, and wait until it is ready again."""
+        """Grow an additional replica's KV pool to `tokens` if that fits, and wait until it is ready again."""
         async with self._growing.hold(instance_id):
             if (instance := self._node.instance(instance_id)) and (plan := self.grown(instance, card, tokens)):
                 assert self._nursery is not None

@@ -1,6 +1,6 @@
 """The order in which placement requests are tried when memory is short (`planning.capacity.fallbacks`).
 
-Placing (`eviction`) and previews walk the same steps.
+Real placements (`eviction`) and dry runs use the same order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def sparing_count(asks: Sequence[Place], usual_tokens: int) -> int:
 
 
 def in_8_bits(asks: Sequence[Place]) -> list[Place]:
-    """The requests without a fixed KV format, changed to allow an 8-bit KV cache."""
+    """The placement requests without a fixed KV format, changed to allow an 8-bit KV cache."""
     return _permitted(asks, permit_8_bits)
 
 

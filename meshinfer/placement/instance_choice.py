@@ -62,7 +62,7 @@ class InstanceChoice:
         """Return the KV pool size needed to admit a new session of `tokens`.
 
         If a slot is free, the session would run alongside this node's other sessions, so their tokens are added.
-        Extra slots do not count, because they are freed later and a grown pool is not.
+        Autoscaled slots do not count, because they are freed later and a grown pool is not.
         """
         has_slot = self._requests[instance.instance_id] < instance.placement.concurrency
         return tokens + self._tokens[instance.instance_id] if has_slot else tokens
@@ -124,7 +124,7 @@ class InstanceChoice:
             if instance.placement not in usable:
                 return "broken"
             # While an instance is only resizing its KV pool, treat it as ready for the responses that it was running.
-            # Otherwise they would all move to other instances.
+            # Otherwise those responses would all move to other instances.
             is_resizing = instance.epoch > 1 and all(each and each.progress == 1 for each in instance.reports)
             has_run_here = begun and begun.instance and begun.instance.instance_id == instance.instance_id
             return "ready" if is_resizing and has_run_here else instance.state
@@ -147,7 +147,7 @@ class InstanceChoice:
 
 
 BLOCK_TOKENS = 64
-"""Prefixes are tracked in blocks of this length."""
+"""Granularity, in tokens, at which cache-aware routing tracks prompt prefixes."""
 MOST_BLOCKS = 16384
 """Maximum number of tracked prefix blocks: a million tokens, in about 2 MB.
 
@@ -171,7 +171,7 @@ class WarmInstances:
         """
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId, salt: str = "") -> None:
-        """Call this when `instance_id` has prefilled these tokens."""
+        """Record that `instance_id` has prefilled `token_ids`, and so probably has them in its prefix cache."""
         for prefix in _prefixes(model_id, token_ids, salt):
             others = (each for each in self._instances.get(prefix, ()) if each != instance_id)
             self._instances[prefix] = (*others, instance_id)

@@ -68,7 +68,7 @@ class KeepAlive:
         self._asked_at_ms[instance.instance_id] = self._records.now_ms(instance.placement.model_id)
 
     def _recorded_seconds(self, instance: Instance, after_ms: int = 0) -> float | None:
-        """The keep-alive in the model's record, unless that is older than the instance or than `after_ms`."""
+        """The model's keep-alive as replicated across nodes. None if it was set before the instance or `after_ms`."""
         seconds = self._records.keep_alive_after(max(after_ms, self._seen_ms(instance)), instance.placement.model_id)
         return math.inf if seconds is not None and seconds >= _FOREVER_SECONDS else seconds
 
@@ -83,10 +83,7 @@ class KeepAlive:
         return b""
 
     async def seconds_until_unload(self, instance: Instance) -> float:
-        """Return the seconds until the instance is unloaded if it stays idle.
-
-        Raises if its first node does not reply.
-        """
+        """Return the seconds until an instance that stays idle is unloaded. Raises if its first node does not reply."""
         first_node = instance.placement.seats[0].node_id
         if first_node == self._this_node.node_id:
             return max(0.0, self._limit_seconds(instance) - max(0.0, self._idle_seconds(instance)))

@@ -42,8 +42,8 @@ Two rounds are needed if two laptops are suspended at the same time, or if two m
 Reaching the limit means that this node's view of the mesh is too stale to plan with.
 """
 LOAD_AHEAD_SECONDS = 15.0
-"""How long the old epoch continues while the seats of a leaving node are loaded elsewhere. If loading takes longer, it
-is completed in the new epoch, and running responses pause."""
+"""How long the old placement keeps serving while other nodes load a leaving node's layers. If loading takes longer,
+the new placement takes over anyway, and running responses pause until it is ready."""
 NEWS_SECONDS = 0.3
 """Longest wait for other nodes' recent changes to arrive by gossip, which takes from milliseconds to 0.25 s."""
 ANNOUNCE_SECONDS = 5.0
@@ -82,7 +82,7 @@ def _wanting(plan: Plan, wanted: Reservation | None) -> Plan:
 
 
 def _keeping_extra_slots(plans: Sequence[Plan], running: Instance | None) -> list[Plan]:
-    """Remove the plans' extra slots. If the best plan only resizes a running instance, try it with them first."""
+    """Remove the plans' autoscaled slots, but first try to keep them if the best plan only resizes `running`."""
     plain = [replace(each, placement=replace(each.placement, extra_slots=0)) for each in plans]
     best, old = plans[0].placement, running and running.placement
     is_resize = old and best.extra_slots and (best.seats, best.slots) == (old.seats, old.slots)
@@ -189,8 +189,8 @@ class Leasing:
                 silent |= tried.silent
                 epoch = tried.epoch + 1
                 if tried.deletion is not None:
-                    # A node reported a deletion from before this request, which this node may have forgotten in a
-                    # restart. Continue with an epoch after that deletion.
+                    # A peer reported that the instance was deleted before this request, which this node may have
+                    # forgotten in a restart. Continue with an epoch after the deleted one.
                     begun_epoch = epoch = self._seats.next_epoch(instance_id)
                 if tried.silent or tried.is_stale:
                     break
@@ -205,7 +205,7 @@ class Leasing:
         raise error(what, do="try again in a moment", reason="busy", summary=summary)
 
     async def _newer(self, instance_id: InstanceId, epoch: int, suits: Callable[[Instance], bool]) -> Instance | None:
-        """Wait briefly for another node's committed placement from `epoch` on.
+        """Wait briefly for gossip of a placement that another node has committed in `epoch` or later, and return it.
 
         A move closes the old epoch's channels before gossip shows the new one. A repair would undo that move.
         """
@@ -266,7 +266,7 @@ class Leasing:
             return tried
         keeps = is_repair and not is_void and tried.deletion is None
         ref = SeatRef(instance_id, epoch, placement.placement_id, "its placing failed", keeps)
-        # On nodes that miss this call, the leases lapse by themselves.
+        # If a node misses the release call, its memory lease expires by itself.
         await self._calls.tell_all(set(placement.node_ids) - tried.silent, RELEASE, ref)
         if keeps and self._seats.is_deleted(instance_id, begun_epoch):  # the instance was deleted during the release
             free = replace(ref, keeps_layers=False)

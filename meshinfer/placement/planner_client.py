@@ -205,7 +205,7 @@ class PlannerClient:
         return instance
 
     async def _place_or_fail_over(self, request: Place, tokens: int, *, is_repair: bool) -> Placed:
-        """Place the model in memory, or by disk failover if that is due. Raises NodeAway if it must wait for a node."""
+        """Place the model in memory, or fail over to experts on disk. Raises NodeAway if it must wait for a node."""
         model_id = request.model_id
         from_disk = await self.disk_failovers.ask(
             model_id, tokens, request.out_of_reach, images=request.workload.images
@@ -223,7 +223,7 @@ class PlannerClient:
             return error
         try:
             context_tokens = await self.growth.present_context(model_id)
-        except MeshinferError:  # only the absent nodes have the model's card
+        except MeshinferError:  # only the absent nodes have the model's metadata
             return error
         if not 0 < context_tokens < tokens:
             return error
@@ -252,8 +252,7 @@ class PlannerClient:
         asks = [replace(request, workload=each) for each in pool_sizes(request.workload, min(tokens, limit), limit)]
         usual_tokens = request.workload.context_tokens
         if not is_repair and len(self._this_node.mesh.topology().nodes) > 1:
-            # Fetch the card first, so that an unknown model raises here. Otherwise the preview would search the hub for
-            # it.
+            # Fetch the model card first, so that an unknown model raises here: the preview would search Hugging Face.
             await self._this_node.model_cards.get(request.model_id)
             preview = partial(self._local_planner.preview, request.model_id)
             asks = await without_slow_asks(asks, usual_tokens, lambda each: preview(each.workload, each.constraints))
@@ -279,7 +278,7 @@ class PlannerClient:
                 await trio.sleep(NEWS_SECONDS)
 
     async def _load_from_disk(self, request: Place) -> Instance | None:
-        """Try disk failover for an explicit load. Returns None if impossible, or if the user chose the placement."""
+        """Try a user's load with experts read from disk. None if impossible, or if the user chose the placement."""
         if request.placement or request.replaces or request.is_fixed:
             return None
         found = await self.disk_failovers.ask(
@@ -290,7 +289,7 @@ class PlannerClient:
         return await self.see(await self.eviction.place_first([replace(found, least_pool_tokens=1)], True))
 
     async def restore(self, model_id: ModelId) -> None:
-        """Place a model that is pinned, or that the user had loaded. Only a pinned one evicts others."""
+        """Reload a model that is pinned, or that the user had loaded earlier. Only a pinned model evicts others."""
         await self.node_waits.check_repair_is_due(model_id)
         settings, chosen = self._this_node.settings, self._last_load(model_id)
         if model_id in self.loads.pinned():
@@ -338,8 +337,8 @@ class PlannerClient:
         asked = encode(replace(request, deleted_epoch=self._local_planner.deleted_epoch(request.model_id)))
         for planner in order:
             if planner == self._this_node.node_id:
-                # Plan here. Later nodes in the order send their own requests to this node, so asking one of them could
-                # make two nodes plan.
+                # Plan locally. Nodes later in the election order send their requests to this node, so asking one of
+                # them could make two nodes plan at once.
                 break
             try:
                 call = partial(self._this_node.mesh.call, planner, PLACE, asked, PLACE_TIMEOUT_SECONDS)
@@ -365,10 +364,7 @@ class PlannerClient:
         return instance
 
     async def wait_until_in_view(self, placed: Placed) -> Instance | None:
-        """Wait until the placed instance is in this node's view.
-
-        Returns None if it is deleted first, or on a timeout.
-        """
+        """Wait until gossip shows the placed instance. Returns None if it is deleted first, or on a timeout."""
         return await self._local_planner.wait_until_in_view(placed)
 
     async def delete(
@@ -389,9 +385,9 @@ class PlannerClient:
         return await self._local_planner.delete(found, is_automatic=is_automatic)
 
     async def note_unload(self, model_id: ModelId, *, was_loaded: bool = False) -> bool:
-        """Record a user's unload for all nodes, also absent ones. Returns whether a load or an absent node had the model.
+        """Record for all nodes, including absent ones, that a user unloaded a model. Delete its instances first.
 
-        All remembered loads of the model end. Instances in the view stay, so delete them first.
+        All remembered loads of the model end. Returns whether there was one, or an absent node was running the model.
         """
         absences = self.node_waits.absences()
         away = (placement.model_id for each in absences.absent.values() for placement in each.card.placements)
@@ -405,7 +401,7 @@ class PlannerClient:
         return is_wanted
 
     def deleted(self, deletion: Deletion) -> None:
-        """Update the remembered loads and absences for a deleted instance. Call it for every deletion."""
+        """Stop reloading a deleted instance, and stop waiting for its absent nodes. Call it for every deletion."""
         self.loads.deleted(deletion)
         self.node_waits.absences().forget(deletion.instance_id)
 

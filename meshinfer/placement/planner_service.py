@@ -153,7 +153,7 @@ class PlannerService:
         return replace(preview, plans=plans, download=on_hub.model.download if on_hub else None)
 
     async def _found_card(self, model_id: ModelId) -> ModelCard | None:
-        """The card of a model in another program's store on this machine."""
+        """The model card of a model that another program, such as Ollama, stores on this machine."""
         describe = self._this_node.describe_found
         return found.card if describe and (found := await describe(model_id)) else None
 
@@ -184,7 +184,7 @@ class PlannerService:
                 raise
 
     async def _with_wishes(self, existing: Instance, request: Place) -> Placed:
-        """Return `existing`. If it is reduced, first record a user's new load as its `wanted`, in a new epoch."""
+        """Return `existing`. If memory has cut its capacity, first record a user's new load as the size to regain."""
         old, is_users_load = existing.placement, request.wanted and not request.least_pool_tokens
         if not (is_users_load and existing.state == "ready" and reductions(old) and request.wanted != old.wanted):
             return _placed(existing)
@@ -197,11 +197,11 @@ class PlannerService:
             return await self._leasing.place_best(
                 existing.instance_id, existing.epoch + 1, candidates, is_repair=True, wanted=request.wanted
             )
-        except NoRoom:  # the existing instance satisfies the load even without the new `wanted`
+        except NoRoom:  # the instance satisfies the load even if the size to regain could not be recorded
             return _placed(existing)
 
     async def place_copy(self, source: Instance, plan: Plan) -> Placed:
-        """Place `plan` as an extra instance of `source`, or as its next epoch if the seats are the same.
+        """Place `plan` as an additional replica of `source`, or as its next epoch if the seats are the same.
 
         The origin calls this locally, since it has the plan already. It raises the same errors as `place`.
         """
@@ -227,7 +227,7 @@ class PlannerService:
         undrafted: Sequence[Instance] = (),
         assumed: Sequence[Change] = (),
     ) -> bool:
-        """Whether `request` would fit without `evicted` and without the automatic drafts and extra slots of `undrafted`."""
+        """Whether `request` fits without the `evicted` instances, and `undrafted`'s draft models and added slots."""
         card = await self.card_for(request)
         replaced = self.replaceable(request.model_id) if request.replaces else []
         instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(request)[0]
@@ -246,7 +246,7 @@ class PlannerService:
                 undrafted=undrafted,
                 assumed=assumed,
             )
-        except NoRoom:  # the model fits only with nodes that are in back-off
+        except NoRoom:  # the model fits only with nodes that are in back-off after runner failures
             return False
         return bool(plans)
 
@@ -399,7 +399,7 @@ class PlannerService:
         )
 
     async def drop_draft_and_slots(self, instance: Instance) -> None:
-        """Free an instance's automatic draft model and extra slots by placing a new epoch that reuses the same runners.
+        """Free an instance's automatic draft model and autoscaled slots, in a new epoch on the same runners.
 
         It raises the same errors as `repair`.
         """
@@ -415,7 +415,7 @@ class PlannerService:
             )
 
     async def set_extra_slots(self, instance: Instance, plan: Plan) -> None:
-        """Place `plan`, which differs from `instance` only in its extra slots, as the next epoch on the same runners.
+        """Change only the slot count of `instance`, by placing `plan` as its next epoch on the same runners.
 
         It raises the same errors as `repair`.
         """
@@ -460,10 +460,7 @@ class PlannerService:
         return reported, tuple(node for node in unconfirmed if node in holders)
 
     async def wait_until_in_view(self, placed: Placed) -> Instance | None:
-        """Wait until the placed instance is in this node's view.
-
-        Returns None if it is deleted first, or on a timeout.
-        """
+        """Wait until gossip shows the placed instance. Returns None if it is deleted first, or on a timeout."""
         return await self._leasing.wait_until_in_view(placed)
 
     async def _await_resumed(self) -> None:
@@ -499,7 +496,7 @@ class PlannerService:
         """
         first, *others = running
         is_resize = request.placement and request.placement.seats == first.placement.seats and not request.is_fixed
-        if is_resize:  # a resize on the same seats keeps the extra instances
+        if is_resize:  # resizing the KV pool on the same seats keeps the model's additional replicas
             others = [each for each in others if not self.is_extra(each)]
         card = await self.card_for(request)
         freed = tuple(each.instance_id for each in (first, *others))
@@ -539,7 +536,7 @@ class PlannerService:
             found = await best_first(request, card, instance_id, old, silent)
             if found[0] or old is None or card.draft is None:
                 return found
-            # Drop the draft model if that makes the repair fit. The output does not change.
+            # Drop the draft model if that makes the repair fit. Speculative decoding affects only speed.
             return await best_first(request, replace(card, draft=None), instance_id, old, silent)
 
         fixed = _fixed_if(
@@ -624,7 +621,7 @@ class PlannerService:
         return None
 
     def replaceable(self, model_id: ModelId) -> list[Instance]:
-        """List the instances that a new placement replaces: the busiest usable one, then idle or extra ones."""
+        """List the instances that a new placement replaces: the busiest usable one, then idle or redundant ones."""
         usable = [each for each in self._not_deleted(model_id) if self._this_node.is_usable(each)]
         usable.sort(key=lambda each: (self.is_extra(each), -each.sessions))
         return usable[:1] + [each for each in usable[1:] if not each.sessions or self.is_extra(each)]

@@ -63,7 +63,7 @@ REPLICAS = 16
 The search is needed because a deletion contains only the instance id.
 """
 _OBJECTION_SECONDS = 5.0
-"""How long an unloaded model's instance stays idle in the view, so that a node can report a later request for it.
+"""Delay before deleting an instance that missed a user's unload, so that a node can report a later request for it.
 
 Raising it keeps the memory of a returning laptop occupied for longer.
 """
@@ -87,7 +87,7 @@ class RememberedLoads:
         self._loads = {request.model_id: request for request, _ in stored}
         """The options of each remembered load, the oldest first."""
         self._stamps = {request.model_id: at_ms for request, at_ms in stored}
-        """The timestamp of each remembered load, which orders it among the model's `LoadRecords`."""
+        """The timestamp of each remembered load, which orders it against other nodes' loads and unloads."""
         self._pinned = this_node.settings.pinned_models
         self._wanted = dict.fromkeys([*self._pinned, *reversed(self._loads)], 0)
         """The models to keep loaded, in order of priority, each with the time since when it is wanted."""
@@ -116,7 +116,7 @@ class RememberedLoads:
         await self._records.agreed()
 
     async def restore_from(self, directory: Path) -> None:
-        """Remember the loads that were set aside in `directory`, unless there are later ones."""
+        """On rejoining a mesh, restore the loads that were archived in `directory`, except for models loaded since."""
         for request, at_ms in self._read(directory / FILE_NAME):
             if (model_id := request.model_id) not in self._loads:
                 self._loads[model_id], self._stamps[model_id] = request, at_ms
@@ -159,9 +159,9 @@ class RememberedLoads:
                 self._unsaved.notify()
 
     def _stays_wanted(self, model_id: ModelId, deletion: Deletion) -> bool:
-        """Whether the model stays wanted after the automatic `deletion` of an instance.
+        """Whether the model should still be kept loaded after the automatic `deletion` of an instance.
 
-        It does if it has another instance, or if the deleted one had outdated weights and is to be loaded anew.
+        It should if it has another instance, or if the deleted one had outdated weights and is to be loaded anew.
         """
         return any(
             each.instance_id != deletion.instance_id or self._this_node.is_outdated(each)
@@ -185,7 +185,7 @@ class RememberedLoads:
             await self._records.note_load(model_id, self._stamps[model_id], options)
 
     def _catch_up(self) -> None:
-        """Apply other nodes' loads, unloads and expiries that are newer than this node's remembered loads."""
+        """Apply other nodes' loads, unloads and evictions that are newer than this node's remembered loads."""
         records, pinned = self._records, self.pinned()
         for model_id in list(self._loads):
             if records.stamp(UNLOAD, model_id) > self._stamps[model_id]:
@@ -203,14 +203,14 @@ class RememberedLoads:
             if has_expired or records.is_after(since_ms, UNLOAD, model_id):
                 del self._wanted[model_id]
             elif model_id in pinned:
-                records.note_use(model_id, since_ms)  # pinning counts as a request at each agent start
+                records.note_use(model_id, since_ms)  # a pin overrides unloads from before this agent started
 
     async def _keep_loaded(self, load: Callable[[ModelId], Awaitable[object]]) -> None:
         watch = self._this_node.mesh.changes()
         missing_since: dict[ModelId, float] = {}
         tried_with: dict[ModelId, Hashable] = {}
         failed_with: dict[ModelId, list[Hashable]] = {}
-        """For each model, the `_files_state` of every load attempt since the model was last ready."""
+        """For each model, the nodes, engines and model versions at every load attempt since it was last ready."""
         while True:
             if not (self._wanted or self._loads):
                 await self._added.wait()
@@ -246,7 +246,7 @@ class RememberedLoads:
         Returns False after a transient failure that should be retried soon. True means that no retry is useful until
         the mesh changes.
         """
-        await self._records.agreed()  # a node that has just appeared may know of an unload
+        await self._records.agreed()  # sync with peers first: one that has just appeared may know of an unload
         self._catch_up()
         if self._this_node.is_leaving or model_id not in self._wanted:
             return True
@@ -284,7 +284,7 @@ class RememberedLoads:
         )
 
     def _read(self, path: Path) -> list[tuple[Place, int]]:
-        """Read the loads with their stamps. A load of an earlier release dates from the file's last change."""
+        """Read the saved loads with their timestamps. An entry without one gets the file's modification time."""
         warn = partial(log.warning, "%s cannot be read, so no model is loaded again: %s", path)
         loads = read_state(path, list[Place], on_damage=warn)
         if not (loads and (stamped := read_state(path, list[_Stamped], on_damage=warn))):
@@ -303,10 +303,7 @@ class RememberedLoads:
 
 
 def _stored_form(request: Place) -> dict[str, Any]:
-    """Serialise a load for `loads.json`.
-
-    Default engine and KV options are omitted, to keep the file's earlier format.
-    """
+    """Serialise a load for `loads.json`. Default engine and KV options are omitted, to keep the file's format."""
     entry: dict[str, Any] = msgspec.to_builtins(request)
     entry["placement"] = request.placement and request.placement.to_json()
     for name in ("kv_cache", "engine", "disk_experts"):
@@ -350,12 +347,12 @@ class LoadRecords:
         self._stored = {each.identity: each.at_ms for each in registry.records}
         """The timestamps of the records that were stored before this agent started."""
         self._learned_at_ms: dict[tuple[str, str], tuple[int, int]] = {}
-        """By kind and model: the record's stamp, and when this node first saw it."""
+        """By record kind and model: the replicated record's timestamp, and when this node first saw the record."""
         self._expired: set[ModelId] = set()
         self._due = ChangeSignal()
 
     def stamp(self, kind: str, model_id: ModelId) -> int:
-        """The stamp of the model's record of this kind, or 0."""
+        """The timestamp of the model's latest replicated record of `kind`, such as a load or an unload; 0 if none."""
         record = self._registry.find(kind, model_id)
         return record.at_ms if record else 0
 
@@ -383,7 +380,7 @@ class LoadRecords:
         return seconds if self.is_after(at_ms, KEEP_ALIVE, model_id) else None
 
     def now_ms(self, model_id: ModelId) -> int:
-        """The present time on this node's clock, which counts as later than the model's known records."""
+        """This node's wall clock, but never earlier than when it learned of the model's last unload or eviction."""
         return max(*(self._learned_ms(kind, model_id) for kind in (UNLOAD, EXPIRY)), _clock_ms())
 
     def note_use(self, model_id: ModelId, at_ms: int = 0) -> None:
@@ -412,7 +409,7 @@ class LoadRecords:
         await self.agreed()
 
     async def run(self, delete: Callable[[Instance], Awaitable[object]]) -> None:
-        """Write the records that follow from requests and expiries, and call `delete`, until cancelled."""
+        """Tell peers of evictions and of requests after an unload, and `delete` instances that missed an unload."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_view, delete)
             async for _ in self._due.watch(from_start=True):
@@ -462,14 +459,14 @@ class LoadRecords:
         return model_id in self._used_at_ms and not self.is_after(self._used_at_ms[model_id], UNLOAD, model_id)
 
     def is_after(self, at_ms: int, kind: str, model_id: ModelId) -> bool:
-        """Whether the model's record of this kind was written after `at_ms` on this node's clock."""
+        """Whether the model's replicated record of `kind` was written after `at_ms` on this node's clock."""
         record = self._registry.find(kind, model_id)
         if record is None or record.at_ms == self._stored.get(record.identity):
             return False
         author, written_ms = (self._parameter(kind, model_id, name) for name in ("author", "clock_ms"))
         ahead_ms = self._registry.clocks_ahead_ms.get(NodeId(str(author)), 0)
         written_ms = written_ms - ahead_ms if isinstance(written_ms, int) else record.at_ms
-        # The author's clock may be unknown, but no record was written after it arrived.
+        # The writing node's clock offset may be unknown, so cap the write time at the record's arrival time.
         return min(written_ms, self._learned_ms(kind, model_id)) > at_ms
 
     def _learned_ms(self, kind: str, model_id: ModelId) -> int:

@@ -28,13 +28,13 @@ log = logging.getLogger(__name__)
 
 LAST_FILE, CHOSEN_FILE = "placements.json", "chosen-placements"
 MOST_MODELS = 64
-"""Maximum number of models remembered. It matches the limit on the models in a node's card.
+"""Maximum number of models whose last placement is saved. It matches the limit on the models in a node's card.
 
 The model placed longest ago is dropped first.
 """
 CALL_SECONDS = 5.0
 _FAILED_SECONDS = 2.0
-"""Delay before sending the choices again to a node that did not reply."""
+"""Delay before sending users' chosen placements again to a node that did not reply."""
 
 
 class LastPlacements:
@@ -99,11 +99,11 @@ class ChosenPlacements:
     def __init__(self, this_node: ThisNode, waits: NodeWaits) -> None:
         self._node, self._waits = this_node, waits
         self._path = this_node.settings.home / CHOSEN_FILE
-        # If the file is unreadable, other nodes supply the choices.
+        # An unreadable file loses nothing: other nodes replicate the chosen placements back to this one.
         stored = read_state(self._path, list[ChosenPlacement], is_msgpack=True) or ()
         self.latest: dict[ModelId, ChosenPlacement] = {each.model_id: each for each in stored}
         self._acknowledged: dict[tuple[NodeId, int], dict[ModelId, ChosenPlacement]] = {}
-        """The choices that each connected node has acknowledged, by node id and incarnation."""
+        """The chosen placements that each connected node has acknowledged, by node id and incarnation."""
         self._retry_at: dict[NodeId, float] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._writing = trio.Lock()
@@ -133,7 +133,7 @@ class ChosenPlacements:
         return tuple(dict.fromkeys((*running.node_ids, *named)))[:256]
 
     async def follow_growth(self, old: Placement, new: Placement) -> None:
-        """Keep the choice in step with a pool that has grown onto further nodes, so that the model does not move back."""
+        """Update the user's chosen placement after the KV pool grew onto more nodes, or the model would move back."""
         choice = self.latest.get(old.model_id)
         was_as_chosen = choice and choice.placement and {*choice.placement.node_ids} == {*old.node_ids}
         if choice and was_as_chosen and old.is_fixed and not {*new.node_ids} <= {*old.node_ids}:
@@ -148,25 +148,25 @@ class ChosenPlacements:
             await self._record(replace(choice, is_remembered=True))
 
     async def forget(self, model_id: ModelId) -> None:
-        """Write a tombstone, even without a known choice: a node that is away may have made one."""
+        """Delete the model's chosen placement by a tombstone, even if none is known: an absent node may hold one."""
         absences = self._waits.absences()
         is_away = any(model_id in each.model_ids for each in absences.absent.values())
         if model_id in self.latest or is_away or self._node.model_cards.holders(model_id):
             await self._record(ChosenPlacement(model_id, 0))
 
     def exchange_at(self) -> float:
-        """When `exchange` has work next, or infinity."""
+        """When chosen placements must next be sent to a peer. Infinite if all peers are up to date."""
         return min((self._retry_at.get(each, -math.inf) for each in self._behind()), default=math.inf)
 
     async def exchange(self) -> None:
-        """Send each connected node its unacknowledged choices, and adopt any newer ones that it returns."""
+        """Send each peer the chosen placements that it has not acknowledged, and adopt newer ones that it returns."""
         async with trio.open_nursery() as nursery:
             for peer, known in self._behind().items():
                 if trio.current_time() >= self._retry_at.get(peer, -math.inf):
                     nursery.start_soon(self._offer, peer, known)
 
     def _behind(self) -> dict[NodeId, dict[ModelId, ChosenPlacement]]:
-        """Forget disconnected nodes. Returns each node that lacks a choice, with the choices it has acknowledged."""
+        """Map each peer that lacks a chosen placement to those it has acknowledged. Forgets disconnected peers."""
         live = self._node.mesh.topology().by_id
         peers = sorted(live.keys() & self._node.transport.peers()) if self.latest else []
         keys = [(each, live[each].incarnation) for each in peers]

@@ -42,7 +42,7 @@ from meshinfer.wire.requests import GenerateRequest, Waiting
 FETCH_SECONDS = 0.2
 """Fixed cost of fetching cached blocks from another node: listing them and opening a channel."""
 GROW_SECONDS = 5.0
-"""How long a request waits for an extra instance's KV pool to grow."""
+"""How long a request waits for the KV pool of a model's additional replica to grow."""
 STALE_SECONDS = 5.0
 """How long a node's card may still count a session that has ended."""
 _SIGN_SECONDS = 1.0
@@ -70,11 +70,11 @@ class RoutedRequest:
     _changes: ChangeSignal = field(default_factory=ChangeSignal, init=False, repr=False, compare=False)
 
     def notify(self) -> None:
-        """Wake the requests that wait for this one's prefix. Call it when `position` or `node_ids` change."""
+        """Wake the requests that wait for this request's prefill. Call it when `position` or `node_ids` change."""
         self._changes.notify()
 
     async def changed(self) -> None:
-        """Wait for the next `notify`."""
+        """Wait until the request's prefill position or its nodes change."""
         await self._changes.wait()
 
     def work_from(self, position: int) -> RemainingWork:
@@ -163,7 +163,7 @@ class RequestRouting:
         `usual` is the default: a ready instance, whose pool may have to grow.
         """
         model_id = usual.placement.model_id
-        # A benchmark request must run on the model's first instance, not on an extra one.
+        # A benchmark request must run on the model's primary instance, not on an additional replica.
         if not routed.request.shares_caches and self._planner.is_extra(usual):
             usual = min(
                 (each for each in self._node.instances_of(model_id) if each.state == "ready"), key=keeping_order
@@ -245,7 +245,7 @@ class RequestRouting:
     async def _prepared(
         self, routed: RoutedRequest, target: Instance | Plan, card: ModelCard, tokens: int
     ) -> Instance | None:
-        """Return the ready instance on the target's nodes, or None.
+        """Return the ready instance that the routing `target` refers to, or None.
 
         An extra instance's KV pool is grown here to fit its requests. The caller grows other instances.
         """

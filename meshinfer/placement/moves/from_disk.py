@@ -1,4 +1,4 @@
-"""Plans the move of a model that runs from a disk (`failover.to_disk`) back into memory, even if it is idle."""
+"""Plans the return to memory of a model whose experts are read from disk (`failover.to_disk`), even if it is idle."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from meshinfer.wire.messages import Place
 
 
 class DiskReturns:
-    """Plans the moves from disk. `gate` times them."""
+    """Plans the return to memory of models that have failed over to disk. `gate.py` decides when they move."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
         self._node, self._planner = this_node, planner
         self._candidates = NextPlacements(this_node)
 
     async def proposal(self, instance: Instance, steady: frozenset[NodeId]) -> MoveProposal | None:
-        """Plan the move of an instance from disk into the memory of the `steady` nodes. None if it does not fit."""
+        """Plan an instance's move from disk into the memory of the stable nodes `steady`. None if it does not fit."""
         node, placement = self._node, instance.placement
         assert placement.stands_in_for is not None
         home = placement.stands_in_for

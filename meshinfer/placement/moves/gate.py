@@ -36,9 +36,9 @@ MoveKind = Literal["disk", "chosen", "restore", "speed"]
 """The kinds of move, the most urgent first."""
 
 LOOK_SECONDS = 2.0
-"""Interval for checking what the view does not signal: sessions, an unresponsive node, the end of resuming."""
+"""Polling interval for changes that raise no event: session counts, missed pings, recovery from a suspend."""
 CALM_SECONDS = 3600.0
-"""The back-off resets after this long in which an instance was not forced to move, reduced, or moved for speed."""
+"""An instance's back-off between moves resets after this long without a move or a loss of capacity."""
 RETRY_SECONDS = 20.0
 """Interval between attempts to move a model to the same nodes.
 
@@ -54,9 +54,9 @@ class MoveBackoff:
     """An instance's recent moves. Each move doubles the wait before the next move of any kind."""
 
     count: int = 0
-    """How often the instance was recently forced off its preferred placement, reduced, or moved for speed."""
+    """How often the instance recently lost its preferred placement or some capacity, or was moved for speed."""
     at: float = -math.inf
-    """When `count` last rose."""
+    """When the instance's latest move or loss of capacity was counted."""
     is_away: bool = False
     tried: tuple[frozenset[NodeId], float] = frozenset(), -math.inf
     """The target nodes and the time of the latest attempt that did not move the instance."""
@@ -89,7 +89,7 @@ class MoveBackoff:
         return Backoff(STAY_SECONDS).seconds(self.count - 1)
 
     def price_seconds(self, fetch_seconds: float, now: float) -> float:
-        """How much time sessions must have lost before a move for speed that transfers for `fetch_seconds`."""
+        """The time that sessions must lose on a slow placement to justify a move with `fetch_seconds` of transfers."""
         return Backoff(MOVE_SECONDS).seconds(self._recent(now)) + fetch_seconds
 
     @property
@@ -106,7 +106,7 @@ class MoveBackoff:
 
 @dataclass(frozen=True, slots=True)
 class MoveView:
-    """What this node knows about the mesh when it decides."""
+    """The state of the mesh from which this node decides whether an instance may move."""
 
     own: NodeId
     topology: Topology
@@ -126,12 +126,12 @@ class MoveView:
 
 
 class MoveReasons(NamedTuple):
-    """The reasons to move an instance that its placement does not show."""
+    """The reasons to move an instance that cannot be derived from its placement alone."""
 
     chosen: Placement | None = None
     """The placement that a user chose, if the instance is not on it."""
     chosen_at: float = -math.inf
-    """The earliest time for a return to `chosen`."""
+    """The earliest time at which the instance may return to the placement that a user chose."""
     speed_at: float = math.inf
     """When this node should next look for a faster placement."""
     is_reduced: bool = False
@@ -141,16 +141,16 @@ class MoveReasons(NamedTuple):
 class NextMove(NamedTuple):
     kind: MoveKind
     at: float
-    """When to search for the move, or to decide again. Infinite if only a change of the view can make it due."""
+    """When to plan the move, or to check again whether it is due. Infinite if only a change in the mesh matters."""
     nodes: frozenset[NodeId] = frozenset()
-    """The nodes that the move may use. Empty for a move for speed, which may use any."""
+    """The nodes that the instance may move to. Empty for a move to a faster placement, which may use any node."""
 
 
 class MoveProposal(NamedTuple):
     """The result of a search that found a move worth making."""
 
     plans: Sequence[Plan]
-    """The candidates, best first."""
+    """The candidate placements to move to, best first."""
     transfer_seconds: float
     """Time to bring the weights and the running sessions' KV caches to the best candidate."""
     reason: str
@@ -176,13 +176,13 @@ def next_move(instance: Instance, reasons: MoveReasons, view: MoveView, backoff:
 
 
 def blocked_until(instance: Instance, kind: MoveKind, view: MoveView, now: float) -> float:
-    """Return `now` if no guard forbids a move, and otherwise the time at which to ask again."""
+    """Return `now` if the instance may move at once, and otherwise the time at which to check again."""
     nodes, kinds = instance.placement.node_ids, get_args(MoveKind)
     if (
         instance.state != "ready"
-        or not all(map(view.stays, nodes))  # the hand-over of a leaving node moves the instance
+        or not all(map(view.stays, nodes))  # a node that leaves or pauses hands over its own seats
         or next(loaded_ahead(instance.instance_id, view.topology), None) is not None
-        # Moves compete for the network and for memory. Only a more urgent one does not wait.
+        # Moves compete for the network and for memory, so wait for any running move that is at least as urgent.
         or any(kinds.index(other) <= kinds.index(kind) for other in view.moving)
     ):
         return math.inf

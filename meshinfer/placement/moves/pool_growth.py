@@ -79,7 +79,7 @@ class PoolGrowth:
         self._eviction = eviction
         self._growing = Locks[ModelId]()
         self._longest: dict[tuple[ModelId, int], tuple[Hashable, int]] = {}
-        """Caches the inputs and result of `_longest_beside`.
+        """Caches the longest context that fits (`_longest_beside`), with the inputs of that calculation.
 
         The key is the model and the number of absent nodes that were included.
         """
@@ -165,7 +165,7 @@ class PoolGrowth:
                 names = format_list(dict.fromkeys(map(node.called, placement.node_ids)))
                 what = f"{subject} does not fit with the options of its load on {names}"
                 return NoRoom(what, do=f"run `meshinfer unload {model_id}`, or cancel the batch", reason="load_options")
-        return busy  # the memory of a laptop that has just returned is not usable yet
+        return busy  # retryable: a laptop that has just returned may not offer its memory yet
 
     def briefly_absent(self, model_id: ModelId) -> list[Absence]:
         """Return the recently lost nodes whose memory still counts towards the advertised context length.
@@ -256,8 +256,8 @@ class PoolGrowth:
                         if tokens >= old.pool_tokens or isinstance(error, MemoryInUse):
                             raise
                         _, smaller = asks(tokens, images=True)
-                        # Fail at once if even a smaller pool cannot fit. Waiting for the instance to become idle would
-                        # block other requests for nothing.
+                        # Fail at once if the vision encoder does not fit even with a smaller KV pool. Waiting for the
+                        # instance to become idle would block other requests for nothing.
                         if not await self._eviction.could_fit(smaller):
                             raise
                         placed = await self._shrink(running[0], smaller)
@@ -272,8 +272,7 @@ class PoolGrowth:
     async def _limited_to_keep_features(
         self, instance: Instance, card: ModelCard, asks: list[Place], *, is_needed: bool
     ) -> list[Place]:
-        """Cap the KV pool sizes in `asks`, so that the snapshots, MTP head and vision encoder still fit on the same
-        seats.
+        """Cap the KV pools in `asks`, so that state snapshots, MTP head and vision encoder still fit the same seats.
 
         If the capped pool is too small and `is_needed` is set, reduce the prefill chunk size, and then the number of
         snapshots. The MTP head is kept for as long as possible, because llama.cpp has to reload the model to drop it.
@@ -328,10 +327,7 @@ def _asks(
     *,
     images: bool,
 ) -> tuple[list[Place], list[Place]]:
-    """Build two lists of requests for a larger KV pool: on the same seats, and on any `allowed` nodes.
-
-    Largest pools come first.
-    """
+    """Build two lists of requests for a larger KV pool, largest first: on the same seats, and on `allowed` nodes."""
     workload = Workload(old.context_tokens, old.concurrency, draft=old.draft, images=images)
     sizes = pool_sizes(replace(workload, first_prompt_tokens=needed_tokens), tokens, limit)
     out_of_reach = tuple(sorted(avoid))[:256]

@@ -1,4 +1,4 @@
-"""Plans the move that gives a reduced instance back what it gave up for lack of memory (`planning.capacity.reductions`).
+"""Restores the context, slots or features that an instance lost for lack of memory (`planning.capacity.reductions`).
 
     the instance                             what may change
     ───────────────────────────────────────  ──────────────────────────────────────────────────────────
@@ -45,26 +45,29 @@ from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.wire.messages import Place
 
 _SEARCH_SECONDS = 600.0
-"""Interval for repeating a failed search for a larger placement, unless `_facts` change. It costs a dozen plans."""
+"""Interval for repeating a failed search for a larger placement, unless the nodes change. It costs a dozen plans."""
 _PAUSE_FACTOR = 50
-"""Minimum pause after a failed search, as a multiple of its duration. It bounds CPU use while free memory varies."""
+"""Minimum pause after a failed search for a larger placement, as a multiple of the search's duration.
+
+It bounds CPU use while free memory varies.
+"""
 _MEMORY_STEPS = 64
 """Steps per doubling to which free memory is rounded, so that only a change of about 1 % triggers a new search."""
 
 
 @dataclass(slots=True)
 class _Searches:
-    """What earlier searches for one instance have found."""
+    """The results of earlier searches for a placement that restores one instance's lost capacity."""
 
     fruitless: tuple[Hashable, float] = None, -math.inf
     """The inputs (`_facts`) and the time of the last search, if it found no better placement."""
     next_at: float = -math.inf
     found: tuple[object, float] = None, math.inf
-    """The best plan's nodes and `Merits.major`, and the time since which every search has had that result."""
+    """The best plan's nodes, expert offload and KV precision, and since when every search has had that result."""
 
 
 class Restorations:
-    """Finds fuller placements for the reduced instances whose first stage is on this node."""
+    """Finds placements that restore capacity lost for lack of memory, for instances whose first stage is here."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService, choices: ChosenPlacements) -> None:
         self._node, self._planner, self._choices = this_node, planner, choices
@@ -73,12 +76,12 @@ class Restorations:
         self._in_use_until: dict[ModelId, float] = {}
 
     def note_conversation(self, model_id: ModelId, tokens: int) -> None:
-        """Record that a session of this length runs now."""
+        """Mark the model as having an active conversation, for a time that depends on the conversation's `tokens`."""
         until = trio.current_time() + in_use_seconds(tokens)
         self._in_use_until[model_id] = max(until, self._in_use_until.get(model_id, until))
 
     def observe(self, instances: Sequence[Instance]) -> None:
-        """Track the instances whose first stage is here. A newly acquired one that had requests counts as in use."""
+        """Track the instances whose first stage is here. A new one counts as in use if its model had requests."""
         led = [each for each in instances if each.placement.seats[0].node_id == self._node.node_id]
         for placement in (each.placement for each in led if each.instance_id not in self._led):
             absent = (each.card for each in self._planner.node_waits.absences().absent.values())
@@ -88,7 +91,7 @@ class Restorations:
         self._led = {each.instance_id: self._led.get(each.instance_id) or _Searches() for each in led}
 
     def is_wanted(self, instance: Instance) -> bool:
-        """Whether this node should look for a fuller placement. An extra instance is freed instead."""
+        """Whether this node should restore the instance's lost capacity. A redundant replica is freed instead."""
         is_led = instance.instance_id in self._led and instance.state == "ready"
         return is_led and bool(reductions(instance.placement)) and not self._planner.is_extra(instance)
 
@@ -99,7 +102,7 @@ class Restorations:
     async def proposal(
         self, instance: Instance, steady: frozenset[NodeId], backoff: MoveBackoff
     ) -> MoveProposal | None:
-        """Plan the fullest placement on the `steady` nodes. None if there is none, or only since a short time."""
+        """Plan the move to `steady` nodes that restores most capacity. None until one has been possible for a while."""
         node, running, now = self._node, instance.placement, trio.current_time()
         card = (await node.model_cards.get(running.model_id)).card
         everyone = with_memory_of(node.mesh.topology(), instance.instance_id)
@@ -121,7 +124,7 @@ class Restorations:
         if (kind := ({*plan.placement.node_ids}, Merits.of(plan.placement).major)) != searches.found[0]:
             searches.found = kind, now
         if now < searches.found[1] + backoff.stay_seconds:
-            node.dormancy.note_activity()  # a dormant mesh would not show whether the memory stays free
+            node.dormancy.note_activity()  # keep polling at the full rate, to see whether the memory stays free
             return None
 
         def start() -> None:
@@ -130,7 +133,7 @@ class Restorations:
         seconds = move_seconds(running, plan.placement, everyone, card, conversation_tokens(running, everyone))
         before, after = reductions(running), reductions(plan.placement)
         reason = f"it had only {', '.join(text for name, text in before.items() if after.get(name) != text)}"
-        # A conversation may begin during the minutes in which new nodes load their layers.
+        # Abandon a move planned for an idle model if a conversation begins during the minutes of loading.
         return MoveProposal([plan], seconds, reason, start, lambda: is_in_use or not self._is_in_use(instance))
 
     async def _fullest(
@@ -140,7 +143,7 @@ class Restorations:
         for variant in fuller_variants(running, context_limit(card), is_in_use=is_in_use):
             try:
                 drafted = await node.with_draft(card, variant.draft)
-            except (UnknownModel, PeerLost, BadInput):  # the named draft model has gone
+            except (UnknownModel, PeerLost, BadInput):  # the draft model that the user named is no longer available
                 continue
             workload = Workload(variant.context_tokens, variant.concurrency, draft=variant.draft, images=running.vision)
             asked = replace(constraints or Constraints(), kv_cache=variant.kv_cache)
@@ -154,7 +157,7 @@ class Restorations:
         return None
 
     def _constraints(self, running: Placement) -> Constraints | None:
-        """The constraints for other seats, which have all experts in memory. None if a user has chosen the seats."""
+        """The constraints for moving to other seats, with all experts in memory. None if a user fixed the seats."""
         like = replace(Constraints.like(running), disk_experts="last" if running.allows_disk_experts else "")
         if not running.is_fixed:
             return like
@@ -165,7 +168,7 @@ class Restorations:
         return replace(like, **of_nodes, strategy=running.strategy)
 
     async def _elsewhere(self, query: PlanQuery, running: Placement, is_in_use: bool) -> list[Placement]:
-        """The placements that the planner would consider, without those that are not worth their cost."""
+        """Search for placements on other seats, and omit those that are too slow or unsuitable for a move."""
         among, settling = query.topology, Settling(running, leaves_room=True)
         preview = await self._candidates.preview(
             among, query.card, query.workload, query.constraints, settling=settling
@@ -178,11 +181,11 @@ class Restorations:
                 return False
             if is_in_use and (new.engines, new.strategy) != (running.engines, running.strategy):
                 return False
-            if running.is_fixed and nodes < {*running.node_ids}:  # `to_chosen` would undo such a move
+            if running.is_fixed and nodes < {*running.node_ids}:  # the model would move back to the user's nodes
                 return False
             if nodes <= {*running.node_ids} or running.pool_tokens < running.asked.context_tokens:
                 return True
-            # A load also prefers a fallback to a slow node (`fallback_steps.without_slow_asks`).
+            # Like a first load (`without_slow_asks`), prefer a lower KV precision to adding a slow node.
             if new.kv_format != running.kv_format:
                 return plan.objective_seconds <= LEAST_GAIN * present.objective_seconds
             return not worth_moving(plan.objective_seconds, present.objective_seconds)
@@ -196,7 +199,7 @@ class Restorations:
         inherited = {name: getattr(running, name) for name in ("wanted", "is_fixed", "needed_tokens", "copy_depth")}
         request, old = Place(running.model_id, query.workload, query.constraints), Merits.of(running)
         for placement in placements:
-            has_head = placement.mtp or (may_reload and not old.drafts)  # `checked` drops a head that cannot run
+            has_head = placement.mtp or (may_reload and not old.drafts)  # `checked` drops an unusable MTP head
             new = replace(placement, **inherited, auto_draft=None, mtp=has_head)
             if (plan := await self._node.in_thread(partial(checked, query, new))) is None:
                 continue
@@ -209,7 +212,7 @@ class Restorations:
 
 
 def _facts(among: Topology, card: ModelCard) -> Hashable:
-    """What decides whether a fuller placement exists, without the small fluctuations of free memory."""
+    """Summarise the nodes' rounded free memory, speeds and models. A failed search is repeated when these change."""
     return tuple(
         (node.node_id, round(_MEMORY_STEPS * math.log2(1 + free_for(node, card))), node.speeds, len(node.models))
         for node in among.nodes

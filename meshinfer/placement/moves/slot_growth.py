@@ -31,19 +31,19 @@ QUEUE_SECONDS = 0.9
 RETRY_SECONDS = 10.0
 """Pause after an attempt that added no slots, because memory was short or the throughput would not rise."""
 UNUSED_SECONDS = 30.0
-"""Extra slots are freed once they have been unused for this long. Lowering it changes the slots between bursts."""
+"""Slots added under load are freed after this long unused. Lowering it resizes the instance between bursts."""
 
 
 @dataclass(slots=True)
 class _Use:
     needed_at: float
-    """When the instance last had more sessions than slots, not counting its extra slots."""
+    """When the instance last had more sessions than its base number of slots."""
     queue_since: float = math.inf
     retry_at: float = 0.0
 
 
 class SlotGrowth:
-    """Changes the slots of the instances whose first stage is on this node."""
+    """Autoscales the slots (concurrent sessions) of the instances whose first stage is on this node."""
 
     def __init__(self, this_node: ThisNode, planner: PlannerService) -> None:
         self._node, self._planner = this_node, planner
@@ -53,7 +53,7 @@ class SlotGrowth:
         self._uses = {key: use for key, use in self._uses.items() if self._node.instance(key)}
 
     def is_due(self, instance: Instance, sessions: int, running: int, now: float) -> bool:
-        """Record the number of `sessions`, and of those that are `running`. If this returns True, the caller must call `adjust`."""
+        """Whether to change the slot count, given all `sessions` and the `running` ones. If so, call `adjust`."""
         placement, use = instance.placement, self._uses.setdefault(instance.instance_id, _Use(now))
         if sessions > placement.concurrency:
             use.needed_at = now
@@ -68,7 +68,7 @@ class SlotGrowth:
         return True
 
     async def adjust(self, instance: Instance, sessions: int) -> None:
-        """Give the instance the extra slots that suit this number of sessions."""
+        """Add or remove slots beyond the instance's base number, to suit `sessions` running and queued sessions."""
         use, model_id, pause = self._uses[instance.instance_id], instance.placement.model_id, RETRY_SECONDS
         try:
             if plan := await self._plan(instance, sessions):
@@ -91,7 +91,7 @@ class SlotGrowth:
         extra_slots: int = await node.in_thread(best) if sessions else 0
         if extra_slots == old.extra_slots:
             return None
-        # Skip the planner's checks: they could drop optional parts, and the leases check the memory anyway.
+        # Skip the planner's checks: they could drop optional parts such as the MTP head, and leases check the memory.
         new = replace(old, extra_slots=extra_slots)
         prediction = predict_placement(new, topology, card, Workload(new.slot_tokens, new.slots), chunk_tokens)
         memory = memory_in_turn(card, new, topology.nodes, chunk_tokens)

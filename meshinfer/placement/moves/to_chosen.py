@@ -91,7 +91,7 @@ class ChosenReturns:
         return MoveReasons(choice.placement, seen_at + NEWS_SECONDS)
 
     def _missed_choice(self, instance: Instance) -> ChosenPlacement | None:
-        """Return the user's choice if `instance` is its model's first instance, and none runs as chosen."""
+        """Return the placement that a user chose, if no instance runs on it and `instance` is the primary replica."""
         node, running = self._node, instance.placement
         choice = self.choices.latest.get(running.model_id)
         if choice is None or (chosen := choice.placement) is None or any(map(node.is_removed, chosen.node_ids)):
@@ -118,12 +118,12 @@ class ChosenReturns:
             return Interruption(chosen.model_id, away, "displaced")
         missed = [each for each in chosen.node_ids if each not in instance.placement.node_ids]
         back = tuple(AbsentNode(each, topology.called(each), "back") for each in missed)
-        # Show no countdown if this node is the one that was away, because it has no record of when it returned.
+        # Show no countdown to the move back if this node itself was away: it has no record of when it returned.
         is_timed = seconds and self._node.node_id not in missed
         return Interruption(chosen.model_id, back, "restore", seconds if is_timed else None)
 
     async def proposal(self, instance: Instance, steady: frozenset[NodeId]) -> MoveProposal | None:
-        """Plan the move to the chosen placement. None if it needs other nodes than the `steady` ones, or does not fit."""
+        """Plan the return to the user's chosen placement. None if it does not fit, or needs a node not in `steady`."""
         node, running, choice = self._node, instance.placement, self._missed_choice(instance)
         if choice is None or (chosen := choice.placement) is None or not steady.issuperset(chosen.node_ids):
             return None
@@ -136,7 +136,7 @@ class ChosenReturns:
         if not topology.by_id.keys() >= {*chosen.node_ids, *running.node_ids}:
             return None
         among = topology.without(topology.by_id.keys() - {*chosen.node_ids})
-        # Keep the KV format if it fits, because another one would discard the conversations. `restorations` changes it.
+        # Keep the KV format if it fits: a change would discard the cached conversations. A later move upgrades it.
         found = await self._plans(running, choice, card, among, tokens, running.kv_cache)
         if not found and running.kv_format != chosen.kv_format:
             found = await self._plans(running, choice, card, among, tokens, chosen.kv_cache)
@@ -174,7 +174,7 @@ class ChosenReturns:
             # would grow and move them again.
             least_tokens = running.pool_tokens
         if running.stands_in_for and {*running.stands_in_for.node_ids} <= {*running.node_ids}:
-            least_tokens = running.pool_tokens  # a smaller pool caused the switch to disk
+            least_tokens = running.pool_tokens  # keep the KV pool's size: the model went to disk to get it
         # Use direct channels, because a runner that has been in one MLX distributed group cannot join another.
         same = replace(chosen, channel=DIRECT, draft=draft, vision=images, kv_cache=kv_cache)
         if running.pool_tokens > same.pool_tokens:

@@ -64,9 +64,9 @@ A search runs sooner if a node's speed or the request sizes change, if a node jo
 if a link improves.
 """
 QUIET_SECONDS = 6.0
-"""Minimum time without sessions before an instance is moved as idle. Cards report sessions up to 4 s late."""
+"""Minimum time without sessions before an instance counts as idle for a move. Gossip shows sessions up to 4 s late."""
 BUSY_PRICE = 2.0
-"""A non-urgent move interrupts running responses only after they have lost this multiple of the move's cost."""
+"""A move for a small speed-up interrupts responses only once slowness has cost this multiple of the move's time."""
 
 
 @dataclass(slots=True)
@@ -82,7 +82,7 @@ class _Watched:
     quiet_since: float | None = None
     """Since when the instance has been idle while a new node or a faster link is available."""
     facts: object = None
-    """The inputs of the last plan. Unless they change, the next plan is due at `plan_at`."""
+    """The inputs of the last search for a faster placement. If they change, the next search runs before `plan_at`."""
     plan_at: float = 0.0
 
 
@@ -134,12 +134,12 @@ class SlowPlacements:
         self._met.update(self._this_node.mesh.topology().by_id)
 
     def look_soon(self) -> None:
-        """Check the instances at the next tick. Call it when the view changes, as it does when dormancy ends."""
+        """Look for faster placements at the next tick. Call it when the mesh changes, or wakes from its idle state."""
         for watched in self._watched.values():
             watched.look_at = min(watched.look_at, next_tick(LOOK_SECONDS))
 
     def look_at(self, instance: Instance) -> float:
-        """When `proposal` is due for an observed instance. Infinite if this node does not move it for speed."""
+        """When to look for a faster placement of `instance` next. Infinite if this node may not move it."""
         watched = self._watched[instance.instance_id]
         if self._is_movable(instance):
             return watched.look_at
@@ -183,7 +183,7 @@ class SlowPlacements:
             return None
         if not instance.sessions and watched.quiet_since is None:
             watched.quiet_since = now
-            self._this_node.dormancy.note_activity()  # link estimates would settle slowly on a dormant mesh
+            self._this_node.dormancy.note_activity()  # an idle mesh would measure its links too slowly
         quiet_since = now if watched.quiet_since is None else watched.quiet_since
         own = (topology.by_id[node] for node in placement.node_ids if node in topology.by_id)
         speeds = [(card.speeds, card.devices, card.slowdown) for card in own] if instance.sessions else []
@@ -259,7 +259,7 @@ class SlowPlacements:
         least_gain = LEAST_PIPELINE_GAIN if is_recut else LEAST_GAIN
 
         def follows_mesh(plan: Plan, times: float) -> bool:
-            """Whether `plan` uses a new node or faster link, and gains enough to justify its move, as in `settling`."""
+            """Whether `plan` uses a new node or a faster link, and its speed-up `times` justifies the move's cost."""
             moves_cut = can_shift(placement) and can_shift(plan.placement)
             return (
                 better.benefit(placement, plan.placement)

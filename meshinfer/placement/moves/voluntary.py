@@ -1,4 +1,4 @@
-"""Carries out the voluntary moves that `gate` allows: from disk, to a chosen placement, to more memory, for speed.
+"""Moves working instances when `gate` allows: from disk to memory, to a user's choice, to more memory, or for speed.
 
     the view changes, or a deadline ──▶ `next_move` ──▶ search for plans ──▶ guards again ──▶ load ahead, new epoch
 
@@ -44,16 +44,16 @@ from meshinfer.wire.messages import ChosenPlacement
 log = logging.getLogger(__name__)
 
 _REFRESH_SECONDS = 900.0
-"""Minimum interval at which retries of a move wake a dormant mesh, whose nodes do not read their GPUs' memory.
+"""Minimum interval at which retries of a move wake an idle mesh, whose nodes have stopped polling free GPU memory.
 
 If every retry woke the mesh, it would stay awake for as long as the model does not fit.
 """
 
 
 class VoluntaryMoves:
-    """Moves the instances for which this node decides; `run` starts the service.
+    """Moves working instances to better placements, where this node is responsible for that. `run` starts the service.
 
-    `chosen`, `restore` and `speed` each search for one kind of move. `disks` learns when a return is due.
+    `chosen`, `restore` and `speed` each search for one kind of move. `disks` gets the delay before a return to memory.
     """
 
     def __init__(
@@ -69,9 +69,9 @@ class VoluntaryMoves:
         self._disks, self._chosen, self._restore, self._speed = DiskReturns(this_node, planner), chosen, restore, speed
         self._backoffs = defaultdict[InstanceId, MoveBackoff](MoveBackoff)
         self._choices: dict[InstanceId, ChosenPlacement | None] = {}
-        """The user's choice under which each instance's back-off was counted."""
+        """For each instance, the placement that its user last chose. A new choice resets the back-off between moves."""
         self._busy: set[InstanceId] = set()
-        """Instances that have a task, which searches or moves."""
+        """Instances for which a move is being planned or carried out."""
         self._moving: dict[InstanceId, MoveKind] = {}
         self._is_exchanging = False
         self._sleep = trio.CancelScope()
@@ -79,7 +79,7 @@ class VoluntaryMoves:
         chosen.backoffs, chosen.choices.on_change = self._backoffs, self._wake
 
     async def run(self) -> None:
-        """Move instances and exchange users' choices until cancelled."""
+        """Move instances, and sync users' chosen placements with other nodes, until cancelled."""
         watch = self._node.mesh.changes()
         async with trio.open_nursery() as tasks:
             while True:
@@ -93,7 +93,7 @@ class VoluntaryMoves:
         self._sleep.cancel()
 
     def _start_exchange(self, tasks: trio.Nursery, now: float) -> float:
-        """Send the choices to the nodes that lack them, if that is due. Returns when to check again."""
+        """Send users' chosen placements to the nodes that lack them, if that is due. Returns when to check again."""
         if self._is_exchanging:
             return math.inf
         choices = self._chosen.choices
@@ -126,14 +126,14 @@ class VoluntaryMoves:
                 self._busy.add(key)
                 tasks.start_soon(self._attempt, instance, move, backoff)
             elif self._node.dormancy.is_dormant and move.kind != "speed" and move.nodes == backoff.tried[0]:
-                # A retry can succeed only after free memory has changed, which changes the view. So poll rarely.
+                # Poll rarely: retrying the move helps only after free memory has changed, which wakes this loop.
                 deadline = min(deadline, max(move.at, next_tick(tick_seconds(LOOK_SECONDS))))
             else:
                 deadline = min(deadline, move.at)
         return deadline
 
     def _forget_unloaded(self, instances: tuple[Instance, ...], now: float) -> None:
-        # A back-off outlasts its instance, which leaves the view whenever its only node does.
+        # Keep a vanished instance's move back-off until it expires: the instance's only node may just be away.
         for key in self._backoffs.keys() - {each.instance_id for each in instances}:
             if now >= self._backoffs[key].at + CALM_SECONDS:
                 del self._backoffs[key]
@@ -144,12 +144,12 @@ class VoluntaryMoves:
         return reasons._replace(speed_at=self._speed.look_at(instance), is_reduced=self._restore.is_wanted(instance))
 
     def _observed(self, instance: Instance, reasons: MoveReasons, now: float) -> MoveBackoff:
-        """Update the instance's back-off. Every node does that, for its status reports."""
+        """Update the instance's back-off between moves. Every node tracks it, to show it in status reports."""
         key, placement = instance.instance_id, instance.placement
         is_on_disk = placement.stands_in_for is not None
         choice = self._chosen.choices.latest.get(placement.model_id)
         if self._choices.setdefault(key, choice) != choice:
-            # A user's choice and its placement arrive in any order. Do not count the brief mismatch as a forced move.
+            # A user's new choice and its placement arrive in any order, so a mismatch must not raise the back-off.
             self._choices[key], self._backoffs[key] = choice, MoveBackoff(is_away=True, is_on_disk=is_on_disk)
         backoff = self._backoffs[key]
         if instance.state == "ready":
@@ -171,19 +171,19 @@ class VoluntaryMoves:
     async def _attempt(self, instance: Instance, move: NextMove, backoff: MoveBackoff) -> None:
         key = instance.instance_id
         try:
-            if move.kind != "speed":  # `to_faster` spaces its own searches
+            if move.kind != "speed":  # searches for a faster placement have their own retry interval
                 dormancy = self._node.dormancy
                 is_stale = dormancy.is_dormant and trio.current_time() >= dormancy.woke_at + _REFRESH_SECONDS
-                if move.kind == "restore":  # retried for days, so wake only for GPUs: dormant nodes report RAM
+                if move.kind == "restore":  # retried for days, so wake idle nodes only to refresh free GPU memory
                     is_stale &= any(each.pools or each.has_discrete_gpu for each in self._node.mesh.topology().nodes)
                 if is_stale or move.nodes != backoff.tried[0]:
                     await wake_mesh(self._node)
                 backoff.tried = move.nodes, trio.current_time()
             proposal = await self._search(instance, move, backoff)
-            if proposal and self._node.dormancy.is_dormant:  # its memory figures may have been stale
+            if proposal and self._node.dormancy.is_dormant:  # an idle mesh may have reported stale free memory
                 await wake_mesh(self._node)
                 proposal = await self._search(instance, move, backoff)
-            # Check the guards again, because the search may have taken seconds.
+            # Check again that the instance may move, because planning may have taken seconds.
             current, now = self._node.instance(key, instance.epoch), trio.current_time()
             if proposal and current and blocked_until(current, move.kind, self._view(), now) <= now:
                 self._moving[key] = move.kind
@@ -200,8 +200,8 @@ class VoluntaryMoves:
             return await self._speed.proposal(instance, backoff)
         if move.kind == "restore":
             return await self._restore.proposal(instance, move.nodes, backoff)
-        # Go from the disk straight to the chosen placement, which saves a second move. Once that has failed, leaving
-        # the disk matters more.
+        # A model that runs from disk moves straight to the user's chosen placement, which saves a second move. After a
+        # failed load, any placement in memory is accepted instead.
         tries_chosen = move.kind == "chosen" or not backoff.failed_loads
         if tries_chosen and (proposal := await self._chosen.proposal(instance, move.nodes)):
             return proposal
@@ -209,7 +209,7 @@ class VoluntaryMoves:
 
     async def _move(self, instance: Instance, move: NextMove, proposal: MoveProposal, backoff: MoveBackoff) -> None:
         proposal.on_start()
-        if move.kind == "speed":  # other kinds were counted when the instance was forced to move
+        if move.kind == "speed":  # other moves undo a forced move, which has already raised the back-off
             backoff.add_move(trio.current_time())
         has_moved = False
         try:
