@@ -37,10 +37,10 @@ REMEMBERED_SECONDS = 12 * 3600.0
 If responses may wait longer than this for a node, their wait limit applies instead.
 """
 KNOWN_SECONDS = 30 * 24 * 3600.0
-"""How long the card of an absent node is kept, so that a plan can assume its return."""
+"""How long an absent node's last card is kept, so that a what-if plan can assume that the node returns."""
 MOST_REMEMBERED = 256
 STAY_SECONDS = 60.0
-"""A returned node counts as stable after this long. This must exceed the brief wake-ups of a closed Mac."""
+"""A returned node counts as stable after this long. This must exceed the brief wake-ups of a sleeping Mac."""
 FORGIVEN_SHARE = 0.25
 """Until a returned node is stable, each second of presence cancels this many seconds of its earlier absences.
 
@@ -79,7 +79,7 @@ While it is unstable, the loss of a node is treated as a transient stall. In a s
 so a streaming request should fail with 503 before its response headers are sent.
 """
 LONGEST_STALL_SECONDS = 180.0
-"""Maximum total time that a request waits through consecutive stalls."""
+"""Maximum total time that a request keeps retrying while overloaded nodes repeatedly lose contact."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,19 +90,19 @@ class Absence:
     """The last card that the node published."""
     since: float
     time_of_day: str
-    """`since` on this node's wall clock, for messages."""
+    """When the absence began, on this node's wall clock, for messages to users."""
     has_ended: bool
     """Whether the node's agent has left or closed its connections, so that its layers are no longer in memory."""
     earlier_gap_seconds: float = 0.0
-    """Absence time carried over from before `since`, if the node returned only briefly in between."""
+    """Time carried over from the node's earlier absences, if it returned only briefly in between."""
     stalls: bool = False
-    """Whether the node runs, but its connections to this node stall (`mesh.stalls`)."""
+    """Whether the node is up, but its connections to this node open and then hang (`mesh.stalls`)."""
     links: tuple[Link, ...] = ()
     """The node's links in both directions when it fell silent."""
 
     @property
     def follows_brief_return(self) -> bool:
-        """Whether the node was back only briefly before this absence, as a closed Mac is."""
+        """Whether the node was back only briefly before this absence, as a Mac with its lid closed is."""
         return self.earlier_gap_seconds > RECONNECT_SECONDS
 
     @property
@@ -186,7 +186,7 @@ def switch_delay(
 
 
 def _rest_of(delay: float, absent: Collection[Absence]) -> float:
-    """Clamp `delay` and subtract earlier absences, which cannot shorten it below `RECONNECT_SECONDS`."""
+    """Cap a failover's `delay`, and subtract the nodes' recent earlier absences, down to `RECONNECT_SECONDS`."""
     delay = min(max(0.0, delay), LONGEST_DELAY_SECONDS)
     return max(delay - max(each.earlier_gap_seconds for each in absent), min(delay, RECONNECT_SECONDS))
 
@@ -202,14 +202,14 @@ class Absences:
         self.absent: dict[NodeId, Absence] = {}
         """The absent nodes, in the order in which they were lost."""
         self.long_gone: dict[NodeId, Absence] = {}
-        """The nodes that have been away for too long to be in `absent`."""
+        """The nodes that have been away for so long that no request waits for them. What-if plans still use them."""
         self._links: tuple[Link, ...] = ()
         self.arrived_at: dict[NodeId, float] = {}
         """When each live node entered the view."""
         self.returned_at = -float("inf")
         """When any lost node last re-entered the view."""
         self._returns: dict[NodeId, Absence] = {}
-        """The absence from which each live node has returned."""
+        """The latest absence of each node that was lost and has returned."""
         self._unsteady_until = -float("inf")
         self._stalled_at: dict[NodeId, float] = {}
         """When each node last fell silent, came back, or refuted another node's suspicion."""
@@ -218,7 +218,7 @@ class Absences:
         self.deletions: Mapping[ModelId, int] = {}
         """The time of each model's latest deletion."""
         self.stalling: Callable[[], AbstractSet[NodeId]] = frozenset
-        """Returns the nodes that run behind a link that stalls."""
+        """Returns the nodes that are up, but whose connections to this node open and then hang."""
 
     def update(
         self,
@@ -278,7 +278,7 @@ class Absences:
         return min(switch_delay(pause_seconds, absent, self.stalled), self._wait_seconds / 2)
 
     def if_lost(self, card: NodeCard, now: float, time_of_day: str = "", *, has_ended: bool = False) -> Absence:
-        """The absence that begins if this live node is lost now."""
+        """Build the `Absence` that would begin if the live node of `card` were lost now."""
         if card.node_id in self.returning(now) and not card.takes_nothing:
             gone, arrived_at = self._returns[card.node_id], self.arrived_at[card.node_id]
             away_seconds = min(gone.earlier_gap_seconds + arrived_at - gone.since, LONGEST_DELAY_SECONDS)
@@ -292,7 +292,7 @@ class Absences:
         return [node for node in self._returns if now < self.arrived_at[node] + STAY_SECONDS]
 
     def napping(self, now: float) -> list[NodeId]:
-        """The `returning` nodes whose previous return was brief. They will probably sleep again soon."""
+        """The recently returned nodes whose previous return was brief. They will probably sleep again soon."""
         return [node for node in self.returning(now) if self._returns[node].follows_brief_return]
 
     def _note_stalls(self, was_absent: Mapping[NodeId, Absence], refuted: AbstractSet[NodeId], now: float) -> None:

@@ -26,7 +26,7 @@ from meshinfer.node.instances import Instance
 LASTING_ERRORS = frozenset({"corrupt_model", "bad_input", "missing_extra", "no_room"})
 """Error codes for which a retry on the same node is useless."""
 FAILURES_BEFORE_ELSEWHERE = 2
-"""After this many failures the seat goes to another node, if one can take it."""
+"""After this many runner failures on a node, its seat goes to another node, if one can take it."""
 MOST_FAILED_LOADS = 2
 """After this many failed loads in a row, a seat is reloaded only when a client sends a request."""
 REST_SECONDS = 0.5
@@ -43,12 +43,12 @@ SERVED_SECONDS = 60.0
 This is almost four times the longest back-off, so the seat was in use for most of it.
 """
 FORGOTTEN_SECONDS = 600.0
-"""A failure expires after this time: the seat was not tried again, and the cause may be gone."""
+"""A runner's failure is forgotten if its seat was not tried again for this long, because the cause may be gone."""
 
 
 @dataclass(slots=True)
 class _Record:
-    """The failures of one node in one instance."""
+    """The runner failures of one node in one model instance."""
 
     count: int = 0
     epoch: int = 0
@@ -58,7 +58,7 @@ class _Record:
     error: str = ""
     is_lasting: bool = False
     failed_loads: int = 0
-    """Failures in a row before the seat was ready."""
+    """The number of consecutive runner failures that occurred while loading, before the seat was ready."""
     ready_epoch: int = 0
     tried_at: float = 0.0
     """When the seat last failed or was last seen loading.
@@ -109,7 +109,7 @@ class FailedRunners:
         self._forget(now)
 
     def troubled(self, instance_id: InstanceId, now: float) -> frozenset[NodeId]:
-        """Nodes whose seat should go to another node if possible."""
+        """Nodes whose runner has failed repeatedly or permanently, so that their seat should go to another node."""
         self._forget(now)
         return frozenset(
             node
@@ -118,7 +118,7 @@ class FailedRunners:
         )
 
     def rests(self, instance_id: InstanceId, now: float) -> tuple[NodeBackoff, ...]:
-        """Nodes whose back-off has not ended: they must not get their seat now. The longest back-off comes first."""
+        """Nodes that may not get their seat yet, being in back-off after runner failures. The longest comes first."""
         found: list[NodeBackoff] = []
         for (of, node), record in self._records.items():
             if of == instance_id and record.count >= FAILURES_BEFORE_ELSEWHERE and not record.is_lasting:

@@ -48,7 +48,7 @@ PREDICT_SECONDS = 10.0
 Each update runs a repair search in a thread.
 """
 NOISE_SECONDS = 3.0
-"""If an estimate rises by at most this much, the countdown holds its value instead of going up."""
+"""If a failover's estimated time rises by at most this much, the countdown shown to users does not go up."""
 
 
 def counted_down(last: Interruption | None, report: Interruption) -> Interruption:
@@ -89,11 +89,11 @@ class Interruptions:
         self._disk_tokens: dict[ModelId, int] = {}
         """Each model's usable context length without the absent nodes, or 0 if its full context still fits."""
         self._shown: dict[ModelId, Interruption] = {}
-        """Each model's last report that had a countdown."""
+        """Each model's last outage report with a countdown, against which the next countdown is smoothed."""
         self._logged: set[tuple[object, ...]] = set()
 
     def all(self) -> list[Interruption]:
-        """Return a report for each model that waits for a node, or runs from a disk."""
+        """Return an outage report for each model that waits for a node, or has failed over to experts on disk."""
         return [report for model_id in sorted(self._models()) if (report := self.of(model_id))]
 
     def of(self, model_id: ModelId) -> Interruption | None:
@@ -118,7 +118,7 @@ class Interruptions:
             return None
         if staying:
             return self.repaired(staying[0], absent)
-        if usable:  # a node that leaves or pauses still serves
+        if usable:  # a node that is leaving or pausing still serves its layers, so there is no outage yet
             return None
         outlook = self._outlooks.get(model_id)
         if outlook is None or not set(_ids(absent)).issuperset(_ids(outlook.absent)):
@@ -164,7 +164,7 @@ class Interruptions:
                 delayed_by=f"{latest.card.name} was back briefly" if latest.earlier_gap_seconds and not tokens else "",
             )
         seconds = max(0.0, error.due_at - now) + error.pause_seconds
-        # Automatic repairs neither shrink the KV pool nor evict. So an overdue repair needs a request to start it.
+        # Automatic repairs neither shrink the KV pool nor evict models, so an overdue repair needs a client request.
         is_tried_unasked = error.next_step == "repair" and bool(self._node.instances_of(model_id))
         start_by = error.due_at + REPAIR_SECONDS * is_tried_unasked + 1
         return replace(report, seconds=seconds, needs_request=now > start_by)
@@ -221,7 +221,7 @@ class Interruptions:
             return
         self._predicted[model_id] = state, now
         context_tokens = 0
-        if card := await self._waits.card(model_id):  # there is no card if only absent nodes have the model
+        if card := await self._waits.card(model_id):  # None if only absent nodes have the model's metadata
             context_tokens = await self._present_context(model_id, card)
             self._disk_tokens[model_id] = context_tokens if context_tokens < context_limit(card) else 0
         if not (interrupted := absences.interrupted(model_id)):
@@ -229,7 +229,7 @@ class Interruptions:
         absent = absences.of(interrupted[0])
         before = Topology.of((*(each.card for each in absent), *topology.nodes), topology.links)
         tokens = conversation_tokens(interrupted[0].placement, before)
-        if tokens > context_tokens:  # a conversation that no longer fits gets its own report
+        if tokens > context_tokens:  # assume a short prompt: a conversation that no longer fits gets its own report
             tokens = 1
         outlook = await self._disks.outlook(model_id, tokens) or await self._waits.outlook(model_id, tokens)
         if outlook:

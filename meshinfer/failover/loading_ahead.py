@@ -19,7 +19,7 @@ from meshinfer.topology.placement import Placement
 from meshinfer.wire.messages import RELEASE, Placed, SeatRef
 
 RENEW_SECONDS = 10.0
-"""Interval at which the leases of seats that are loaded ahead are renewed. They lapse after 30 s."""
+"""Renewal interval for the memory leases of seats that are preloaded for a move. A lease expires after 30 s."""
 
 
 class LoadingAhead:

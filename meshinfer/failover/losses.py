@@ -39,7 +39,7 @@ async def losses_now(this_node: ThisNode, absences: Absences | None = None) -> M
     cards: dict[ModelId, ModelCard] = {}
     stored = (held for node in topology.nodes for held in (*node.models, *node.parts, *node.rank_parts))
     for model_id in sorted({held.model_id for held in stored}):
-        with suppress(MeshinferError):  # skip a model whose holders do not reply
+        with suppress(MeshinferError):  # skip a model if no node that stores it replies
             cards[model_id] = (await this_node.model_cards.get(model_id)).card
     placed = tuple(
         placed_model(this_node, cards[instance.placement.model_id], instance.placement, instance.instance_id)

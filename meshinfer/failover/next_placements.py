@@ -55,10 +55,7 @@ class NextPlacements:
         self._failures = FailedRunners()
 
     def remember_failures(self, instance: Instance) -> None:
-        """Record the failures that an instance's seats report.
-
-        Call it on every change, because reports last only seconds.
-        """
+        """Record the failures that an instance's seats report. Call it on each mesh change, as reports expire fast."""
         self._failures.learn(instance, trio.current_time())
 
     def troubled(self, instance_id: InstanceId) -> frozenset[NodeId]:
@@ -97,7 +94,7 @@ class NextPlacements:
         # A request with an explicit placement ignores the back-off.
         backoffs = self._failures.rests(instance_id, now) if request.placement is None else ()
         given_up = () if is_requested else self._failures.given_up(instance_id)
-        if len(given_up) > 1:  # if several nodes fail, the model is at fault, and more nodes would fetch it in vain
+        if len(given_up) > 1:  # a model that fails on several nodes is faulty: more nodes would fetch it in vain
             raise _not_repeated(given_up[0])
         topology = self._this_node.mesh.topology().without(silent | {each.node_id for each in given_up})
         topology = with_changes(topology, assumed)
@@ -121,7 +118,7 @@ class NextPlacements:
         for among in (sure,) if old_is_usable else (sure, not_backed_off) if doubtful else (topology,):
             plans, refusals = await self._candidates(request, card, among, old, previous, leaves_room=leaves_room)
             if request.placement is None:
-                if old is not None and not old.placement.stands_in_for:  # `failover.to_disk` repairs instances on disk
+                if old is not None and not old.placement.stands_in_for:  # `to_disk` repairs models that run from disk
                     plans = [*await self._repairs(card, instance_id, old.placement, old.reports, among), *plans]
                 for ahead in (
                     (*_backed_up(instance_id, among), *loaded_ahead(instance_id, among)) if old is None else ()
@@ -182,7 +179,7 @@ class NextPlacements:
         )
 
     def _backed_off(self, backoffs: Sequence[NodeBackoff]) -> NoRoom:
-        """The error for a model that only fits with nodes in back-off."""
+        """The error for a model that fits only with nodes that are in back-off after runner failures."""
         by_id = self._this_node.mesh.topology().by_id
         each = "; ".join(
             f"its runner failed {backoff.failures} times on {by_id[backoff.node_id].name}, and no other node can take "
@@ -253,7 +250,7 @@ class NextPlacements:
             partial(plan_within_disks, plan_on, topology, card, stored or topology)
         )
         hops = (hop for each in preview.plans for hop in node_hops(each.placement))
-        live = set(self._this_node.mesh.topology().by_id)  # a plan may assume further laptops
+        live = set(self._this_node.mesh.topology().by_id)  # a what-if plan may include hypothetical nodes
         self._this_node.mesh.want_links(hop for hop in hops if live.issuperset(hop))
         return replace(preview, query=query)
 
@@ -320,7 +317,7 @@ def _backed_up(instance_id: InstanceId, among: Topology) -> Iterator[Placement]:
 
 def satisfies(placement: Placement, request: Place) -> bool:
     """Whether `placement` equals the explicit placement of `request`, or meets its constraints and workload."""
-    if placement.embedder:  # an embedder reserves no KV cache, so ignore the requested sizes
+    if placement.embedder:  # an embedding model reserves no KV cache, so ignore the requested sizes
         request = replace(
             request,
             workload=Workload(placement.context_tokens, placement.concurrency),

@@ -74,7 +74,7 @@ class Repairs:
                 }:
                     del self._failed_repairs[key]
                 for instance in instances:
-                    # Every node records failures: any may be the next planner.
+                    # Every node records runner failures, because any node may be elected as the next planner.
                     self._planner.remember_failures(instance)
                     lost = frozenset(instance.placement.node_ids - self._this_node.mesh.topology().by_id.keys())
                     if self._has_missed_deletion(instance):
@@ -179,8 +179,8 @@ HAND_OVER_SECONDS = 20.0
 """Time limit for loading the seats of a leaving node elsewhere. Users would not wait much longer for the agent to
 end."""
 LEAVERS_SECONDS = 0.5
-"""Delay before a hand-over, to learn which other nodes are leaving too: twice the time that gossip takes to reach
-all."""
+"""Delay before a leaving node hands over its seats, to learn which other nodes are leaving too. It is twice the time
+that gossip takes to reach all nodes."""
 
 
 class HandOvers:
@@ -191,8 +191,7 @@ class HandOvers:
         self._planner = planner
 
     async def hand_over(self, instance: Instance) -> bool:
-        """Move this node's seats of `instance` to other nodes. Returns whether the instance then works without this
-        node.
+        """Move this node's seats of `instance` to other nodes. Returns whether the instance keeps working.
 
         This logs errors instead of raising them: the node leaves anyway, and its other instances need their hand-over.
         """
@@ -220,7 +219,7 @@ class HandOvers:
         """Place `instance` without this node. Returns whether that was possible."""
         try:
             await self._planner.give_away(instance, leaving=self._this_node.node_id)
-        except MeshinferError as error:  # for example no memory, no model card, or deleted meanwhile
+        except MeshinferError as error:  # for example, other nodes lack the memory, or the instance was deleted
             # Do not warn on a paused node: the warning would outlast the pause. An `Interruption` informs the user.
             level = logging.WARNING if self._this_node.is_leaving else logging.INFO
             log.log(level, "could not hand over the layers of %s: %s", instance.placement.model_id, error)

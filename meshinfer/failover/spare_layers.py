@@ -27,12 +27,12 @@ from meshinfer.topology.placement import Placement
 
 LOOK_SECONDS = 5.0
 KEPT_SECONDS = 12 * 3600.0
-"""How long a spare layer is kept after it was last useful.
+"""How long a layer's files that were copied for failover are kept after a failover could last have used them.
 
 Laptops can be away or short of memory for a working day, and copying again takes hours.
 """
 UNKNOWN_KEPT_SECONDS = 600.0
-"""How long a spare layer is kept if it has not been useful since this agent started.
+"""How long a layer's files that were copied for failover are kept if no failover could use them since start-up.
 
 The other nodes have joined by then.
 """
@@ -60,7 +60,7 @@ class SpareLayers:
         """The time until which each layer is kept, by model digest and layer index."""
 
     async def missing(self, placement: Placement) -> Spans:
-        """Return the ranges of spare layers that this node still has to copy.
+        """Return the ranges of layers whose files this node still has to copy, to take them over in a failover.
 
         A lost node is treated as present for `node_wait_seconds` when the ranges are chosen.
         """
@@ -109,8 +109,8 @@ class SpareLayers:
 
     async def _free_useless(self, digest: str) -> None:
         placement = self._settled(digest)
-        # Keep the layers of a single-node model, because this node can use them to help with its prefill. Keep them on
-        # a paused node too, because it will run them again when it resumes.
+        # Keep the layer files of a model that runs whole on another node: this node can use them to share its prefill.
+        # Keep them on a paused node too, which will run them again when it resumes.
         if placement is None or len(placement.seats) == 1 or placement.stands_in_for or self._node.is_draining:
             return
         useful = await self._useful(placement, -math.inf)
@@ -141,7 +141,7 @@ def disk_use(own: NodeCard, placements: Sequence[Placement], store: BlockStore) 
         backed = {range(each.seat.start, each.seat.end) for each in own.backups if each.seat in seats}
         replica_bytes += sum(store.bytes_within(digest, layers) for layers in backed if running.isdisjoint(layers))
     layer_bytes = sum(part_bytes.values()) - spare_bytes
-    if own.main_node_id:  # an additional GPU's node: the main node counts their shared stores
+    if own.main_node_id:  # a second GPU's node shares its stores with the machine's main node, which counts them
         return DiskUse(0, layer_bytes, spare_bytes)
     model_bytes = sum(each.file_bytes for each in own.models)
     return DiskUse(model_bytes, layer_bytes, spare_bytes, max(0, store.size_bytes - replica_bytes), replica_bytes)

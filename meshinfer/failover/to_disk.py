@@ -45,7 +45,7 @@ class _Loss:
     away: Collection[NodeId]
     """All nodes that the repair must not use."""
     absent: list[Absence]
-    """The absent nodes that had a seat."""
+    """The absent nodes that had a seat of the model."""
     has_lost_seats: bool
     unfit: Collection[NodeId]
 
@@ -54,14 +54,14 @@ class _Loss:
 
 
 class DiskFailovers:
-    """Decides when this node's requests fail over to disk."""
+    """Decides when a mixture of experts that has lost a node continues by reading experts from disk."""
 
     def __init__(self, this_node: ThisNode, planner: FailoverPlanner) -> None:
         self._node, self._planner = this_node, planner
         self.stay_seconds: Callable[[InstanceId], float] = lambda _: STAY_SECONDS
         """How long a node must be back before an instance returns to it. `placement.moves` sets this callback."""
         self._longest: dict[ModelId, tuple[object, int]] = {}
-        """Caches `longest_tokens` for each model, as a pair of the search's inputs and its result."""
+        """Caches each model's longest context in a disk failover, as (the search's inputs, its result)."""
         self.why_not: dict[ModelId, str] = {}
         """For each model, why the latest search found no disk failover, as a clause to show to users."""
 
@@ -93,7 +93,7 @@ class DiskFailovers:
         if (loss := await self._loss(model_id, ())) is None:
             return 0
         search = loss.search(self._node.settings.prefill_chunk_tokens)
-        # Cached: the search computes about ten plans, and every request needs the result.
+        # Cache the longest context: finding it takes about ten plans, and every request needs it.
         nodes = [(each.node_id, free_for(each, search.card), each.models, each.parts) for each in search.left.nodes]
         speeds = [(each.speeds, each.devices, each.disk_read_bytes_per_second) for each in search.left.nodes]
         key = search.old, search.unfit, loss.away, nodes, speeds
@@ -110,10 +110,7 @@ class DiskFailovers:
     async def _switch(
         self, model_id: ModelId, tokens: int, avoid: Collection[NodeId], *, images: bool
     ) -> tuple[Place | None, NodeAway | None]:
-        """Plan a disk failover.
-
-        Returns its placement request and a `NodeAway` with its due time; either may be None.
-        """
+        """Plan a disk failover. Returns its placement request and a `NodeAway` with its due time; each may be None."""
         node, waits, tokens = self._node, self._planner.node_waits, max(1, tokens)
         if (loss := await self._loss(model_id, avoid)) is None:
             return None, None
@@ -170,8 +167,8 @@ class DiskFailovers:
             return None
         topology, absences = node.mesh.topology(), waits.absences()
         away = absences.absent.keys() | avoid
-        # Already on disk: exclude nodes that have only just returned, so that growing the pool does not move the model
-        # back early.
+        # If the model already runs from disk, exclude nodes that have only just returned, so that growing its KV pool
+        # does not move it back to them early.
         if old.stands_in_for:
             away |= {*absences.returning(trio.current_time())} - {*old.node_ids}
         lost = [each for each in old.node_ids if each in away or each not in topology.by_id]

@@ -58,9 +58,9 @@ The wait must end before a streaming response sends its HTTP status, which happe
 SETTLE_SECONDS = 3.0
 """Time allowed after a node's return for its links to be announced and for other lost nodes to return too."""
 _RECHECK_SECONDS = 0.25
-"""Interval at which `settle` checks the time and silent nodes, which the view does not signal."""
+"""Polling interval while a repair waits for returning nodes: elapsed time and missed pings raise no event."""
 DIAL_PAUSE_SECONDS = 0.25
-"""Pause between two dials of an awaited node. The usual back-off would leave up to 4 s between them."""
+"""Pause between redials of a lost node that a model waits for. The usual back-off would pause for up to 4 s."""
 MOST_AWAITED = 4
 """Maximum number of lost nodes to redial, or to count when checking what would fit. The latest losses come first."""
 
@@ -227,7 +227,7 @@ class NodeWaits:
 
         The result is None if no prediction is possible, or if the wait for the absent nodes has timed out.
         """
-        if not absent:  # the nodes returned during the prediction for another instance
+        if not absent:  # the nodes came back while the caller was checking another instance
             return None
         model_id, since = instance.placement.model_id, min(each.since for each in absent)
         if trio.current_time() >= since + self._wait_seconds or not (outlook := await self._outlook(instance, absent)):
@@ -247,10 +247,7 @@ class NodeWaits:
         )
 
     async def _outlook(self, instance: Instance, absent: Sequence[Absence]) -> _Outlook | None:
-        """Predict a repair's pause and capacity, or return None if unknown.
-
-        The result is cached until the mesh changes.
-        """
+        """Predict a repair's pause and context capacity; None if unknown. Cached until the mesh changes."""
         node, placement, lost = self._this_node, instance.placement, [each.card.node_id for each in absent]
         async with self._predicting.hold(instance.instance_id):
             topology = node.mesh.topology()
@@ -325,7 +322,7 @@ class NodeWaits:
         return await self.briefly(model_id, self._this_node.model_cards.get)
 
     async def may_be_stall(self, error: MeshinferError, model_id: ModelId, tokens: int = 1) -> bool:
-        """Whether `error` may be transient, because the model would run with the nodes that have only just stalled.
+        """Whether `error` may be transient, because the model would run with the nodes that only just lost contact.
 
         The error type does not reveal this. If a node or link is missing from the planner's view, the planner simply
         reports a lack of memory or files.

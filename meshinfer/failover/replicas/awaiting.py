@@ -39,7 +39,7 @@ class BlockWaits:
         self._node, self.own = this_node, own
         self._slots = defaultdict[NodeId, trio.Semaphore](lambda: trio.Semaphore(CALLS_AT_ONCE))
         self._settled: dict[InstanceId, tuple[int, set[int]]] = {}
-        """For each instance: an epoch, and the seats that have finished fetching in it."""
+        """For each instance: an epoch, and the seats that have fetched all their KV blocks in that epoch."""
 
     async def for_session(
         self,
@@ -71,10 +71,7 @@ class BlockWaits:
             settled |= await self._wait(placement, seats, awaited, ConversationDigests.of(token_ids, salt), waiting)
 
     async def for_move(self, old: Placement, new: Placement) -> None:
-        """Wait until the seats that `new` adds have fetched the active conversations' KV blocks.
-
-        `old` keeps serving.
-        """
+        """Wait, while `old` serves, until the seats that `new` adds have the active conversations' KV blocks."""
         await self._wait(new, _new_seats(old, new), "running")
 
     async def for_leaving(self, old: Placement, new: Placement) -> None:
@@ -92,7 +89,7 @@ class BlockWaits:
         conversation: ConversationDigests | None = None,
         waiting: Callable[[], None] = lambda: None,
     ) -> set[int]:
-        """Wait for the given seats to fetch the awaited blocks. Return the seats that have finished all fetching."""
+        """Wait for `seats` to fetch the `awaited` KV blocks. Return the seats that have nothing left to fetch."""
         settled, cards = set[int](), self._node.mesh.topology().by_id
 
         async def wait_for(index: int) -> None:
@@ -109,10 +106,7 @@ class BlockWaits:
         return settled
 
     async def _ask(self, request: AwaitBlocks) -> CacheLag:
-        """Long-poll a seat's node for the KV blocks that it still lacks.
-
-        Stop early if the node becomes unresponsive.
-        """
+        """Long-poll a seat's node for the KV blocks that it still lacks. Stop if the node becomes unresponsive."""
         node_id, mesh, lag = request.placement.seats[request.seat_index].node_id, self._node.mesh, CacheLag()
 
         async def call() -> None:

@@ -22,7 +22,7 @@ from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, CacheKind
 from meshinfer.wire.blocks import BlockList, BlockPart, CacheScope
 
 MOST_BLOCKS = 65_536
-"""Capacity of a catalogue: eight million tokens, in about 50 MB.
+"""Capacity of the index of other nodes' KV blocks: eight million tokens, in about 50 MB.
 
 Beyond it, the least recently used blocks are dropped.
 """
@@ -39,7 +39,7 @@ TOUCH_SECONDS = 30.0
 Without this limit, each new block would update all its ancestors, of which there may be thousands.
 """
 SNAPSHOTS_IN_SERIES = 2
-"""Number of a conversation's latest rolling snapshots that are tracked. The block store keeps as many.
+"""Number of a conversation's latest periodic state snapshots that are tracked. The block store keeps as many.
 
 One is not enough: stages are at different positions when a node fails, so some may lack the latest snapshot.
 """
@@ -55,7 +55,7 @@ class BlockKey(NamedTuple):
 
 
 class _Copy(NamedTuple):
-    """One entry of another node's store."""
+    """One node's copy of a range of layers of a KV block."""
 
     node_id: NodeId
     first_layer: int
@@ -74,7 +74,7 @@ class _Known:
 
 @dataclass(frozen=True, slots=True)
 class Want:
-    """Layers of a block that this node lacks, and a node that has them."""
+    """Layers of a KV block that this node lacks, and a node that has them."""
 
     node_id: NodeId
     kind: CacheKind
@@ -104,7 +104,7 @@ class Comparison:
     wants: list[Want] = field(default_factory=list)
     """Blocks to fetch: the most recently used conversation first, and within it parents before children."""
     excess: list[Want] = field(default_factory=list)
-    """Missing blocks that do not fit into the size budget."""
+    """Missing KV blocks that are not fetched, because they exceed the size budget in this node's store."""
     uses: list[ChainUse] = field(default_factory=list)
 
 
@@ -117,7 +117,7 @@ class Catalogue:
         self._parents: dict[tuple[CacheKind, bytes], BlockKey] = {}
         """The full blocks, keyed by kind and digest. Only a full block can be the parent of another."""
         self._snapshots: defaultdict[tuple[CacheKind, bytes], set[BlockKey]] = defaultdict(set)
-        """Snapshot blocks, by the digest of their parent block."""
+        """The blocks that hold a snapshot of recurrent state, by kind and the digest of their parent block."""
         self._series: defaultdict[tuple[CacheKind, str], set[BlockKey]] = defaultdict(set)
         self._news: set[BlockKey] = set()
         self.used_at, self.tokens = -math.inf, 0

@@ -70,12 +70,12 @@ from meshinfer.wire.prefill import COPY_BLOCKS, CopyBlocks
 log = logging.getLogger(__name__)
 
 BUSY_LOOK_SECONDS = 0.25
-"""How often a long poll checks the store while runners may write to it. Raising it leaves replicas further behind."""
+"""How often a peer's long poll checks for new KV blocks while runners are busy. Raising it increases replica lag."""
 IDLE_LOOK_SECONDS = 1.0
 MOST_WAITING = 4
 """Maximum pending long polls per peer. Each takes one of the peer's 16 call slots, so further polls return at once."""
 SMALL_BYTES = CHUNK_BYTES
-"""Batches up to this size are fetched through control messages instead of a direct channel.
+"""Batches of KV blocks up to this size are fetched through control messages instead of a direct channel.
 
 That is cheaper than a TLS handshake, and needs no transfer process.
 """
@@ -283,7 +283,7 @@ class BlockExchange:
                 raise PeerLost(f"{self._node.called(request.source)} has other rules for the prefix cache")
             outcomes = await self.fetch(request.source, batch, 1.0)
             for block, outcome in zip(batch.blocks, outcomes, strict=False):
-                # Tolerate a missing rolling snapshot (`series`), because a later one may have replaced it.
+                # Tolerate a missing periodic state snapshot (`series`), because a later one may have replaced it.
                 if outcome != "stored" and not block.series:
                     raise NoRoom(f"a block of the prefix cache was {outcome}")
             batch = replace(batch, blocks=batch.blocks[len(outcomes) :])
@@ -292,7 +292,7 @@ class BlockExchange:
         self, process: PieceProcess, number: int, node_id: NodeId, batch: Batch, network_share: float
     ) -> BlocksReport:
         assert self._store.directory is not None
-        process.prepare()  # start the transfer process while the peer starts its own
+        process.prepare()  # start this node's transfer process now, in parallel with the peer's
         request = BlocksRequest(batch.kind, tuple(block.part for block in batch.blocks), process.certificate_der)
         offer = decode(ChannelOffer, await self._node.mesh.call(node_id, OFFER_BLOCKS, encode(request), CALL_SECONDS))
         offer = self._node.with_route(node_id, with_host_first(offer, self._node.mesh.best_host(node_id)))

@@ -53,7 +53,7 @@ class BlockPull:
         self.wants: list[Want] = []
         """The missing blocks, in the order in which they are fetched."""
         self.unmet: list[Want] = []
-        """Blocks that were abandoned since the last `compare`, because they did not fit in the store or arrived damaged."""
+        """KV blocks given up since the last `compare`, because they did not fit in the store or arrived damaged."""
 
     @classmethod
     async def begin(cls, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> BlockPull:
@@ -70,7 +70,7 @@ class BlockPull:
         return self.catalogue.behind_tokens((*self.wants, *self.unmet))
 
     async def list_from(self, node_id: NodeId, cursor: Cursor, wait_seconds: float, timeout_seconds: float) -> Cursor:
-        """Add a node's entries after `cursor` to the catalogue, and return the next cursor.
+        """List a node's KV blocks after `cursor`, add them to the catalogue, and return the next cursor.
 
         Raises:
             MeshinferError: the node does not reply, or the nodes' cache rules forbid fetching from it.
@@ -121,7 +121,7 @@ class BlockPull:
         """
         node, model_id = self._node, self.scope.model_id
         topology, load = node.mesh.topology(), 0.0
-        # Recent blocks count as activity: they reveal a request seconds before the nodes' cards do.
+        # Treat the model as busy if its KV blocks were just used: they reveal a request seconds before gossip does.
         is_busy = self._exchange.is_busy() or self._store.clock() < self.catalogue.used_at + LINGER_SECONDS
         for instance in node.instances_of(model_id):
             placement = instance.placement
@@ -132,7 +132,7 @@ class BlockPull:
         return background_share(model_id, topology.nodes, load)
 
     async def fetch_batch(self, node_id: NodeId, network_share: float, among: Iterable[Want] | None = None) -> bool:
-        """Fetch the next batch from a node.
+        """Fetch the next batch of missing KV blocks from a node.
 
         If the local store rejects a block, abandon all wanted blocks and return False. Otherwise return True.
 

@@ -1,4 +1,4 @@
-"""Keeps the replica of one seat's blocks up to date."""
+"""Keeps this node's replica of another node's KV cache blocks up to date, for one seat."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 30.0
 """Duration of a long poll for new blocks. An idle replica makes one small call per interval."""
 RELIST_SECONDS = 300.0
-"""How often all entries of an active source are listed again to update their access times.
+"""How often all KV blocks of an active replication source are listed again, to update their access times.
 
 Incremental listings return only new blocks, so they miss the reuse of old ones.
 """
 RETRY_SECONDS = 1.0
-"""The pause after a failure. It doubles with each further one, up to `LONGEST_RETRY_SECONDS`."""
+"""The pause after a failure to replicate KV blocks. It doubles with each further one, up to `LONGEST_RETRY_SECONDS`."""
 LONGEST_RETRY_SECONDS = 4.0
 """Upper limit of the retry backoff. Raising it delays replication after a network outage."""
 LAG_SECONDS = 1.0
@@ -63,7 +63,7 @@ class Replica:
         self.lag: tuple[int, int] | None = None
         """The replica's state as (tokens of the latest conversation, tokens not yet replicated).
 
-        None while the source does not reply.
+        None while the replicated node does not reply.
         """
 
     async def run(self) -> None:
@@ -104,7 +104,7 @@ class Replica:
             await trio.sleep_until(began + IDLE_LOOK_SECONDS)
 
     async def _may_wait(self, pull: BlockPull) -> bool:
-        """Whether copying can be deferred.
+        """Whether replicating the missing KV blocks can be deferred.
 
         It can if both nodes run the whole model for parallel requests, and no conversation would take `SLACK_SECONDS`
         to recompute.
@@ -120,7 +120,7 @@ class Replica:
         return card.digest == own.placement.model_digest and seconds < SLACK_SECONDS
 
     async def _fetch(self, pull: BlockPull) -> None:
-        """Fetch one batch, and keep the lag current meanwhile. Raises as `BlockPull.fetch_batch`."""
+        """Fetch one batch of KV blocks, updating the replication lag meanwhile. Raises MeshinferError on failure."""
         done, failure, share = trio.Event(), None, await pull.background_share()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_lag, pull, done)
@@ -132,8 +132,8 @@ class Replica:
             except MeshinferError as error:
                 # Re-raise the error outside the nursery, which would wrap it in an exception group.
                 failure = error
-            # Signal `_follow_lag` instead of cancelling it, because a cancelled comparison would lose the missing
-            # blocks that it has found.
+            # Signal the lag-tracking task instead of cancelling it: if cancelled while comparing the two stores, it
+            # would lose the missing blocks that it has found.
             done.set()
         if failure:
             raise failure

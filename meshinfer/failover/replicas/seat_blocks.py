@@ -36,9 +36,9 @@ from meshinfer.wire.codec import decode, encode
 LOOK_SECONDS = 1.0
 """How often a seat that is not ready yet polls other nodes for new KV blocks."""
 POLL_SECONDS = 0.5
-"""Maximum time that one `hurry` call waits for blocks. Raising it delays the detection of a stalled transfer."""
+"""Maximum time that one long poll waits for KV blocks to arrive. Raising it delays detecting a stalled transfer."""
 REFRESH_SECONDS = LIST_SECONDS + 1.0
-"""Time limit for listing and comparing blocks before replying to a waiting node.
+"""Time limit for finding a seat's missing KV blocks on other nodes, before replying to a node that waits for them.
 
 Blocks not found by then are not awaited.
 """
@@ -48,7 +48,7 @@ LEAST_REFRESH_SECONDS = 3.0
 The limit is the session's predicted prefill time, clamped between this value and `REFRESH_SECONDS`.
 """
 FOLLOW_SECONDS = 10.0
-"""How long a pull keeps polling its sources after its seat became ready or its blocks were awaited.
+"""How long a seat keeps polling other nodes for new KV blocks after it became ready or a caller waited for blocks.
 
 Polling must continue because the previous placement writes new blocks until it stops serving.
 """
@@ -74,9 +74,9 @@ class SeatBlocks:
         self._node, self._exchange, self._block_format = this_node, exchange, block_format
         self._jobs: dict[CacheScope, _Job] = {}
         self._settled: dict[CacheScope, set[NodeId]] = {}
-        """The source nodes of each seat whose pull has finished.
+        """For each seat that has fetched all its KV blocks, the nodes that were asked for them.
 
-        A new source, such as a restarted node, starts another pull.
+        A new source, such as a restarted node, starts another fetch.
         """
         self._nursery: trio.Nursery | None = None
         this_node.transport.serve(AWAIT_BLOCKS, self._on_await)
@@ -96,7 +96,7 @@ class SeatBlocks:
             is_new = scope not in self._jobs and not self._is_settled(scope)
             if is_new or report.state not in {"ready", "cut"}:
                 pull = self._follow(placement, report.seat_index)
-                # The seat is not serving, so a full-speed fetch delays no token.
+                # The seat is not serving, so fetching its KV blocks at full speed delays no token.
                 if not is_ahead(report) and report.state != "ready":
                     pull.hurry(want.key for want in _running(pull))
         for scope, job in list(self._jobs.items()):
@@ -154,8 +154,8 @@ class SeatBlocks:
             stored_tokens = await self._node.in_thread(partial(self._stored_tokens, kind, scope, request.conversation))
             if stored_tokens == BLOCK_TOKENS * len(request.conversation.digests) and not card.needs_snapshots:
                 return CacheLag()
-        # For a new prompt, reuse a running pull without extending its deadline. Otherwise a stream of new sessions
-        # would keep the pull from ever finishing.
+        # For a new prompt, join the seat's running fetch of KV blocks without extending its deadline. Otherwise a
+        # stream of new sessions would keep that fetch from ever finishing.
         pull = (
             self._jobs[scope].pull
             if request.awaited == "prompt" and scope in self._jobs

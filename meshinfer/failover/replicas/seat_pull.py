@@ -39,9 +39,9 @@ value lets a node with a hung disk delay the blocks from all other nodes.
 REST_SECONDS = 5.0
 """How long a source node is skipped after a failed request for its blocks."""
 MOST_FAILURES = 3
-"""Consecutive failures after which a source is ignored, until it disappears and returns."""
+"""Consecutive failures after which a node is no longer asked for KV blocks, until it leaves and rejoins."""
 AWAITED_SECONDS = 2.0
-"""How long blocks keep their priority after the latest `hurry` call for them."""
+"""How long KV blocks are fetched with priority after a caller last asked for them with `hurry`."""
 
 
 def sources_of(this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> list[NodeId]:
@@ -83,7 +83,7 @@ class SeatPull:
         self._awaited_until: dict[BlockKey, float] = {}
         self._fetching: set[NodeId] = set()
         self._background: dict[NodeId, trio.CancelScope] = {}
-        """Cancel scopes of the background transfers, which are cancelled in favour of awaited blocks."""
+        """Cancel scopes of the background transfers, which yield to KV blocks that a caller is waiting for."""
         self._next_refresh: trio.Event | None = None
         self._refreshing = trio.Lock()
         self._changes = ChangeSignal()
@@ -92,7 +92,7 @@ class SeatPull:
 
     @property
     def wants(self) -> list[Want]:
-        """The usable blocks that are still missing, in the order in which they are fetched."""
+        """The missing KV blocks that have the runner's format, in the order in which they are fetched."""
         usable = self.block_format()
         return [want for want in self._pull.wants if usable in {None, want.kind.format}] if self._pull else []
 
@@ -112,7 +112,7 @@ class SeatPull:
 
     @property
     def has_unlisted_sources(self) -> bool:
-        """Whether a source has appeared or vanished since the last `refresh`, or has failed and gets another try."""
+        """Whether a node to fetch KV blocks from has appeared or vanished since the last listing, or needs a retry."""
         return self._pull is None or self._cursors.keys() != {*self._sources()}
 
     @property
@@ -125,7 +125,7 @@ class SeatPull:
             scope.cancel()
 
     def refresh(self) -> trio.Event:
-        """Start listing and fetching the sources' new blocks. The returned event is set once `wants` includes them."""
+        """Start listing and fetching other nodes' new KV blocks. The returned event is set once they are listed."""
         if self._next_refresh is None:
             self._next_refresh = trio.Event()
             self._start(partial(self._refresh, self._next_refresh))
@@ -142,7 +142,7 @@ class SeatPull:
         self._changes.notify()
 
     async def wait_for(self, keys: Collection[BlockKey]) -> None:
-        """Return when none of these blocks is wanted any more: each has arrived or was given up."""
+        """Wait until each KV block in `keys` has arrived or was given up."""
         while any(want.key in keys for want in self.wants):
             await self._changes.wait()
 
@@ -152,7 +152,7 @@ class SeatPull:
             sources = [node_id for node_id in self._sources() if self._rests_until.get(node_id, now) <= now]
             cleared_at = await self._node.in_thread(partial(self._node.block_store.cleared_at, self._scope.model_id))
             pull, cursors = self._pull, self._cursors
-            # Restart the pull when it loses a source, because another source may have the same blocks.
+            # List all KV blocks anew when a source node is lost, because another node may have the same blocks.
             if pull is None or pull.cleared_at != cleared_at or not cursors.keys() <= {*sources}:
                 pull, cursors = await BlockPull.begin(self._node, self._exchange, self._scope), {}
 
@@ -171,8 +171,8 @@ class SeatPull:
             await pull.compare()
             self._pull, self._cursors = pull, cursors
             senders = {want.node_id for want in self.wants}
-            # A successful listing resets a node's failure count only if nothing is to be fetched from it. Other nodes
-            # must first deliver blocks.
+            # A successful listing resets a node's failure count only if nothing is to be fetched from that node.
+            # Otherwise the count is reset when the node has delivered blocks.
             for node_id in replied - senders:
                 del self._failures[node_id]
             for node_id in sorted(senders - self._fetching):
@@ -188,7 +188,7 @@ class SeatPull:
                 if awaited := list(filter(self._is_awaited, wants)):
                     await pull.fetch_batch(node_id, 1.0, awaited)
                 elif any(map(self._is_awaited, self.wants)):
-                    # Pause while awaited blocks from another source use the same link.
+                    # Pause this background fetch while urgent blocks from another node need this node's link.
                     with trio.move_on_after(AWAITED_SECONDS):
                         await self._changes.wait()
                     continue

@@ -1,4 +1,4 @@
-"""Keeps the replicas of other nodes' seats in this node's store."""
+"""Replicates the KV cache blocks of the seats that this node backs up into its own block store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from meshinfer.wire.blocks import CacheScope
 LOOK_SECONDS = 1.0
 """How often replicas are started or stopped to match the placements, and their lag is published."""
 MOST_REPLICAS = 64
-"""Maximum number of replicas on one node, equal to the length limit of `NodeCard.replicas`."""
+"""Maximum number of KV cache replicas on one node, equal to the length limit of `NodeCard.replicas`."""
 
 _Followed = tuple[NodeId, CacheScope]
 
@@ -31,10 +31,7 @@ class CacheSync:
         self.exchange = BlockExchange(this_node, is_busy)
 
     async def run(self) -> None:
-        """Replicate each seat that this node backs up, until cancelled.
-
-        Blocks stay in the store when a replica ends.
-        """
+        """Replicate the KV blocks of each seat that this node backs up, until cancelled. Copied blocks are kept."""
         running: dict[_Followed, tuple[Replica, trio.CancelScope]] = {}
         announced: tuple[ReplicaReport, ...] = ()
 
@@ -78,5 +75,5 @@ class CacheSync:
                 for each, index in own[:MOST_REPLICAS]
             }
 
-        # Use a thread: this takes 7 ms per seat in a mesh of 1,000 nodes.
+        # Use a thread: choosing a seat's backup node takes 7 ms in a mesh of 1,000 nodes.
         return await self._node.in_thread(followed) if candidates else {}
