@@ -43,7 +43,7 @@ _CHECKED_BYTES = 64 * MIB
 In a larger file, damage is detected only when the damaged data is read.
 """
 _DELETED_PARTS = 256
-"""Number of parts that one transaction deletes on a full disk. Its rollback journal then takes 16 MiB of memory."""
+"""Number of data chunks that one transaction deletes. On a full disk, its rollback journal takes 16 MiB of memory."""
 _DAMAGE_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 
 
@@ -52,7 +52,7 @@ class DatabaseDamaged(NoRoom):
 
 
 class JournalRow(NamedTuple):
-    """A request's state, and its journal's bytes from offset `start`. If that is 0, they replace the saved journal."""
+    """A request's metadata, and its log's bytes from offset `start`. If `start` is 0, they replace the saved log."""
 
     request_id: str
     state: bytes
@@ -64,12 +64,12 @@ class JournalRow(NamedTuple):
 class SavedRows:
     states: dict[str, bytes] = field(default_factory=dict[str, bytes])
     journals: defaultdict[str, dict[int, bytes]] = field(default_factory=lambda: defaultdict(dict))
-    """The pieces of each journal, by their offset."""
+    """The saved segments of each request's log, by request id and byte offset."""
     part_sizes: dict[bytes, int] = field(default_factory=dict[bytes, int])
 
 
 class CopyDatabase:
-    """The SQLite file that stores the copies.
+    """The SQLite file that stores this node's copies of uploaded files and batches.
 
     Methods raise NoRoom if the disk is full or fails, and DatabaseDamaged if the file is corrupt.
     """
@@ -81,7 +81,7 @@ class CopyDatabase:
         """The error that forbids writes, if the file has content that this agent could not load."""
         self._rebuilt = directory / "batches.new"
         self._cells: dict[bytes, CellAddress] | None = None
-        """The location of each intact part in a damaged file, by digest. None unless the file is damaged."""
+        """The location of each intact data chunk in a damaged database file, by digest. None if it is undamaged."""
         self._lock = threading.RLock()
 
     @property
@@ -89,7 +89,7 @@ class CopyDatabase:
         return self._cells is not None
 
     def load(self) -> SavedRows:
-        """Read everything but the parts' data. This raises nothing, but may set `refusal`."""
+        """Read all rows except the data chunks' bytes. An unreadable file raises no error, but blocks writes."""
         try:
             with self._access():
                 _remove_with_journal(self._rebuilt)
@@ -122,7 +122,7 @@ class CopyDatabase:
         return rows
 
     def read(self, digests: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The data of the parts with these digests. Damaged parts are left out."""
+        """Read the content-addressed data chunks with these digests. Damaged chunks are left out."""
         with self._access():
             return dict(self._parts(digests))
 
@@ -141,7 +141,7 @@ class CopyDatabase:
                 self._zero_gaps()
 
     def delete(self, rows: Sequence[JournalRow], removed: Sequence[str], freed: Sequence[bytes]) -> None:
-        """Delete the requests `removed` and the parts `freed`, even on a disk with no room for a rollback journal.
+        """Delete the requests `removed` and the data chunks `freed`, even if no rollback journal fits on the disk.
 
         `rows` update the states of the remaining requests, and add no journal bytes.
         """
@@ -158,13 +158,13 @@ class CopyDatabase:
                 try:
                     delete_from(at, "DELETE")
                 except sqlite3.OperationalError:
-                    # Without a journal on disk, a crash during the commit damages the file. The next start salvages it.
+                    # With the rollback journal in memory, a crash can damage the file. The next start salvages it.
                     delete_from(at, "MEMORY")
             if removed or freed:
                 self._zero_gaps()
 
     def rebuild(self, rows: Sequence[JournalRow], parts: Mapping[bytes, bytes], copied: Collection[bytes]) -> None:
-        """Replace the file by one with only this content. The parts `copied` come from the old file."""
+        """Replace the database by a new file with only `rows`, `parts`, and the old file's chunks in `copied`."""
         with self._access():
             try:
                 _remove_with_journal(self._rebuilt)
@@ -304,7 +304,7 @@ def _delete(database: sqlite3.Connection, removed: Sequence[str], freed: Iterabl
 
 
 def _insert(database: sqlite3.Connection, rows: Sequence[JournalRow], parts: Iterable[tuple[bytes, bytes]]) -> int:
-    """Write the journal rows and the parts. Returns the number of parts written."""
+    """Write the requests' log rows and the data chunks `parts`. Returns the number of chunks written."""
     for request_id, state, start, data in rows:
         if start == 0:
             database.execute("DELETE FROM journals WHERE id = ?", (request_id,))

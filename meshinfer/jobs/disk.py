@@ -1,4 +1,4 @@
-"""Keeps journals and their parts in one SQLite file, so that they outlast the agent and take little memory.
+"""Keeps files and batches (journals and their parts) in one SQLite file, so they outlast the agent and save memory.
 
 The event loop changes only what is in memory. `DiskStore.changes` collects what differs, and a thread writes that in one
 transaction. So after a crash, every saved journal has its parts.
@@ -35,12 +35,12 @@ _DISK_BYTES = 4 * GIB
 
 @dataclass(frozen=True, slots=True)
 class _State:
-    """The saved metadata of a copy. Fields with a default are missing in files that release 0.8.0 wrote."""
+    """The saved metadata of a stored file or batch. Fields with a default are missing in data from release 0.8.0."""
 
     header: RequestHeader
     version: JournalVersion
     holders: tuple[NodeId, ...]
-    """The followers."""
+    """The other nodes that replicate this file or batch."""
     touched_at: float
     is_ended: bool
     mesh_id: str | None = None
@@ -51,7 +51,7 @@ class _State:
 
 
 class _Mark(NamedTuple):
-    """Identifies the saved state of a copy. A copy whose current mark differs from the saved one must be written."""
+    """A fingerprint of a stored file's or batch's state. If it differs from the saved one, a write is due."""
 
     journal: Journal
     length: int
@@ -71,19 +71,19 @@ class _Saved(NamedTuple):
 class _DiskChanges:
     rows: list[JournalRow]
     saved: dict[str, _Saved]
-    """The saved state of each copy after `rows` have been written."""
+    """What the database will hold for each changed request once `rows` are written, by request id."""
     parts: dict[bytes, bytes]
     removed: list[str]
     freed: set[bytes]
     copied: set[bytes] | None = None
-    """If set, the file is rebuilt from these changes, and the parts with these digests are copied from the old file."""
+    """If set, the database file is rebuilt, and the data chunks with these digests are copied from the old file."""
 
     def __bool__(self) -> bool:
         return bool(self.rows or self.parts or self.removed or self.freed) or self.copied is not None
 
 
 class _DiskPool(PartPool):
-    """A pool that keeps the bytes of its parts on disk. A new part's bytes stay in `unsaved` until they are written."""
+    """Reference-counted data chunks whose bytes are on disk. New chunks' bytes stay in `unsaved` until written."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -104,7 +104,7 @@ class _DiskPool(PartPool):
 
 
 class DiskStore(CopyStore):
-    """The copies in `directory`. Creating it reads the journals, which blocks. Nothing is ever evicted.
+    """The files and batches stored in `directory`, none of which is ever evicted. The constructor blocks on disk I/O.
 
     Args:
         mesh_ids: the ids of this node's mesh, the current one first.
@@ -118,7 +118,7 @@ class DiskStore(CopyStore):
         self.pool = self._pool = _DiskPool()
         self.database = CopyDatabase(directory)
         self.set_aside: dict[str, tuple[str, RequestCopy]] = {}
-        """The copies of other meshes by request id, each with its mesh's id."""
+        """Files and batches from meshes that this node has left, which are hidden. By request id, with the mesh id."""
         self.lost: list[str] = []
         """The ids of the requests that were found damaged at start-up."""
         self._mesh_id, self._aside_account = mesh_ids[0] if mesh_ids else "", PartPool()
@@ -151,8 +151,8 @@ class DiskStore(CopyStore):
         key_id = update.header.client_key_id
         if not is_new:
             return self.takes_more(sum(map(len, update.parts)), key_id)
-        # Parts that are already stored here, such as a batch's input file, need no new space. The key's current usage
-        # is an upper bound for their size.
+        # Data that is already stored here, such as a batch's input file, needs no new space. The API key's current
+        # usage is an upper bound for its size.
         shared = self.usage(0, key_id).own
         return len(self) < MAX_COPIES and self.usage(max(0, update.size_bytes - shared), key_id).admits_copy
 
@@ -171,13 +171,13 @@ class DiskStore(CopyStore):
     # --- meshes ---------------------------------------------------------------------------------
 
     def add(self, copy: RequestCopy) -> None:
-        # This node may still have the request set aside: after a rejoin, a member's copy can arrive before the roster
-        # that identifies the mesh.
+        # Discard any copy of the request that is still hidden as another mesh's. After a rejoin, a peer's copy can
+        # arrive before this node has recognised the mesh.
         self.discard_set_aside((copy.request_id,))
         super().add(copy)
 
     def follow_mesh(self, mesh_ids: Sequence[str]) -> list[RequestCopy]:
-        """Record the mesh's current and earlier ids. Returns the set-aside copies that belong to one of them."""
+        """Record the mesh's current and earlier ids. Unhides and returns files and batches saved under those ids."""
         self._mesh_id = mesh_ids[0] if mesh_ids else ""
         found = [copy for mesh_id, copy in self.set_aside.values() if mesh_id in mesh_ids]
         for copy in found:
@@ -195,7 +195,7 @@ class DiskStore(CopyStore):
     # --- writing and reading --------------------------------------------------------------------
 
     def is_saved(self, request_id: str) -> bool:
-        """Whether the file has the copy, perhaps without its latest changes."""
+        """Whether the database file contains the request, perhaps without its latest changes."""
         return request_id in self._saved
 
     def changes(self) -> _DiskChanges:
@@ -209,7 +209,7 @@ class DiskStore(CopyStore):
         return _DiskChanges(rows, saved, dict(self._pool.unsaved), removed, set(self._pool.freed), copied)
 
     def deletions(self) -> _DiskChanges:
-        """The subset of `changes` that needs no free disk space. Parts that a saved journal still uses are kept."""
+        """The pending deletions alone, which need no free disk space. Chunks that a saved request uses are kept."""
         erased, freed = list[tuple[str, RequestCopy]](), set(self._pool.freed)
         for copy in self:
             if saved := self._saved.get(copy.request_id):
@@ -276,7 +276,7 @@ class DiskStore(CopyStore):
         return self.pool.parts.keys() - self._pool.unsaved.keys()
 
     def read(self, digests: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Read these parts from the file, blocking, and omit damaged ones. Raises NoRoom if the disk fails."""
+        """Read data chunks by digest, blocking, and omit damaged ones. Raises NoRoom if the disk fails."""
         return self.database.read(digests)
 
     # --- loading --------------------------------------------------------------------------------
@@ -288,11 +288,11 @@ class DiskStore(CopyStore):
         for request_id in sorted(self._in_file):
             if not self._restore(request_id, rows, mesh_ids, last_mesh_id):
                 self.lost.append(request_id)
-        for digest in rows.part_sizes:  # frees the parts of transfers and uploads that were cut off
+        for digest in rows.part_sizes:  # frees chunks that no request refers to, left by interrupted transfers
             self.pool.release(digest)
 
     def _restore(self, request_id: str, rows: SavedRows, mesh_ids: Collection[str], last_mesh_id: str) -> bool:
-        """Restore a saved copy, and return whether it is usable.
+        """Load a saved file or batch from its database rows, and return whether it is usable.
 
         If a result of a running batch is missing from the file, its journal is truncated before that result.
         """

@@ -18,7 +18,7 @@ class CopyPeer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CopyView:
-    """The time and the state of the mesh when the ledger handles an event. The defaults describe a lone node."""
+    """The time and the mesh's state, as input to the replication state machine. The defaults describe a lone node."""
 
     now: float
     wall_time: float
@@ -36,7 +36,7 @@ class CopyView:
 
 
 class CopyEffect(NamedTuple):
-    """An action that the driver must perform on one copy.
+    """An action that the replication state machine requests for this node's copy of a request.
 
     run            start a worker that resumes from the journal
     stop           stop its worker

@@ -1,4 +1,4 @@
-"""The replicated log of a detached request: everything that another node needs to serve and continue it. Pure.
+"""The replicated log of a background request: everything that another node needs to serve and continue it. Pure.
 
 A journal is an append-only sequence of frames, so a follower catches up by appending bytes.
 
@@ -47,7 +47,7 @@ class ValuePart(NamedTuple):
 
     digest: bytes
     data: bytes
-    """Empty if the part is on disk."""
+    """The chunk's bytes. Empty if they are stored on disk instead of in memory."""
     size_bytes: int
 
     @classmethod
@@ -59,7 +59,7 @@ Value = tuple[ValuePart, ...]
 
 
 def value_of(data: bytes | bytearray) -> Value:
-    """Cut `data` into parts. Hashing takes 2 ms for each megabyte, so call this in a thread for large data."""
+    """Cut `data` into content-addressed chunks. Hashing takes 2 ms per megabyte, so use a thread for large data."""
     view = memoryview(data)
     return tuple(ValuePart.of(bytes(view[at : at + PART_BYTES])) for at in range(0, len(data), PART_BYTES))
 
@@ -69,12 +69,12 @@ def bytes_of(value: Value) -> bytes:
 
 
 class PartPool:
-    """The reference-counted parts of a node's journals, so that the turns of a conversation store its history once."""
+    """Reference-counted data chunks of a node's request logs, so that a conversation's history is stored once."""
 
     def __init__(self) -> None:
         self.parts: dict[bytes, ValuePart] = {}
         self.size_bytes = 0
-        """The size of all parts and journals."""
+        """The total size of the pool's data chunks and of the request logs that use the pool."""
         self._users = Counter[bytes]()
 
     def hold(self, part: ValuePart) -> ValuePart:
@@ -111,9 +111,9 @@ class _Values(NamedTuple):
 
 class Fork(NamedTuple):
     position: int
-    """The number of events that all versions share."""
+    """The number of stream events that are the same in all versions of the response. Later ones may diverge."""
     is_takeover: bool
-    """True if a new origin, which may lack events, opened the fork. False if a follower dropped out of sync."""
+    """Why versions may diverge here: True if a new origin took over, False if a follower dropped out of sync."""
 
 
 _HEAD = struct.Struct(">BI")
@@ -127,7 +127,7 @@ _END_KINDS = {outcome: kind for kind, outcome in _OUTCOMES.items()}
 
 
 class Journal:
-    """One copy of a journal. The origin appends frames, and a follower receives bytes.
+    """One node's copy of a request's replicated log. The origin appends entries, and a follower receives their bytes.
 
     `pool` stores the parts of all journals. `account` is a second pool that only measures one client key's usage.
     """
@@ -135,20 +135,20 @@ class Journal:
     def __init__(self, pool: PartPool, account: PartPool | None = None) -> None:
         self.data = bytearray()
         self.usable = 0
-        """The applied offset: the end of the last frame that has arrived with its parts. Later frames have no effect."""
+        """The applied offset: the end of the last log entry that has arrived with all its data chunks."""
         self.values: dict[str, tuple[Value, ...]] = {}
         self.parts: dict[bytes, ValuePart] = {}
         self.part_bytes = 0
         self.fork: Fork | None = None
-        """The earliest open fork. No client has read this version beyond it."""
+        """The earliest point from which another node's version may differ. No client has read this version past it."""
         self.fork_closed_at = 0
-        """The byte offset after the last `close fork` frame. Readers pass a fork only once this offset is committed."""
+        """The log offset that must be committed before clients may read past a point where versions could diverge."""
         self.outcome: RequestOutcome | None = None
         self.abort: MeshinferError | None = None
         self.is_lost = False
-        """Whether the abort applies to every version, because clients have read two that diverge."""
+        """Whether the response has failed on all nodes, because clients have read two versions of it that diverge."""
         self.missing: dict[bytes, None] = {}
-        """The digests of the parts that must arrive before the next frame can be applied."""
+        """The digests of the data chunks that must arrive before the next log entry can be applied."""
         self.erased = frozenset[int]()
         """Which of a batch's result files were deleted, as indices into `RESULT_FILES`."""
         self.is_closed = False
@@ -160,7 +160,7 @@ class Journal:
 
     @property
     def has_result(self) -> bool:
-        """Whether the request has ended without a failure. In a conflict, such a version beats a running one."""
+        """Whether the request has ended without a failure. After a split brain, such a version beats a running one."""
         return self.is_ended and self.outcome != "failed" and self.abort is None
 
     @property
@@ -172,7 +172,7 @@ class Journal:
         return len(self._events)
 
     def events_within(self, length: int) -> int:
-        """The number of events in the first `length` bytes."""
+        """The number of stream events in the log's first `length` bytes."""
         return bisect_right(self._event_ends, length)
 
     def event(self, index: int) -> bytes:
@@ -188,7 +188,7 @@ class Journal:
     # --- the origin -----------------------------------------------------------------------------
 
     def put(self, name: str, values: Sequence[Value], *, is_kept: bool = False) -> None:
-        """Set a list of values. Unless `is_kept` is set, they are freed when the request ends."""
+        """Log large inputs or results under `name`. Unless `is_kept` is set, they are freed when the request ends."""
         self.reserve(-self._reserved_bytes)
         for part in (part for value in values for part in value):
             self._hold(part)
@@ -196,7 +196,7 @@ class Journal:
         self._append(_Kind.VALUES, msgspec.msgpack.encode((name, is_kept, digests)))
 
     def reserve(self, size_bytes: int) -> None:
-        """Count `size_bytes` as used until the next `put`."""
+        """Reserve `size_bytes` of the storage quota for a value that the next `put` will add."""
         self._reserved_bytes += size_bytes
         self._grow(size_bytes)
 
@@ -220,7 +220,7 @@ class Journal:
         self._append(_Kind.ABORT, msgspec.msgpack.encode((is_lost, isinstance(error, Diverged), error.what, error.do)))
 
     def drop_unusable(self) -> None:
-        """Truncate the journal to its applied frames, so that this node can append its own."""
+        """Truncate the log to its applied entries, so that this node can take over and append its own."""
         self._grow(self.usable - len(self.data))
         del self.data[self.usable :]
         self.missing = {}
@@ -254,7 +254,7 @@ class Journal:
                 raise ProtocolError(f"not a valid journal: {error}") from error
 
     def erase(self, position: int) -> None:
-        """Free a batch's deleted result file, `RESULT_FILES[position]`, also in frames that arrive later."""
+        """Free a batch's deleted result file, `RESULT_FILES[position]`, also in log entries that arrive later."""
         self.erased |= {position}
         for name in self._kept:
             self.values[name] = tuple(() if at == position else each for at, each in enumerate(self.values[name]))
@@ -262,7 +262,7 @@ class Journal:
         self._release_unused()
 
     def close(self) -> None:
-        """Free the journal's memory in the pool."""
+        """Release the log's data chunks, and stop counting its size towards the storage limits."""
         if not self.is_closed:
             self.is_closed = True
             self._release(keep=set())

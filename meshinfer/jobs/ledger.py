@@ -1,4 +1,4 @@
-"""The replication state machine: which copies a node keeps, who follows them, and when the node takes over. Pure.
+"""The replication state machine: which requests a node stores, who replicates them, and when it takes over. Pure.
 
     client ──▶ origin ──▶ instance       the primary: it runs the request, and writes its journal
        ╎         │ journal (`outboxes`)
@@ -42,31 +42,31 @@ from meshinfer.wire.detached import (
 from meshinfer.wire.requests import Waiting
 
 WAVE = 8
-"""Number of nodes that are asked for a copy at once. In a large mesh, the backup is among the first."""
+"""Number of nodes queried at once for a stored request. They are asked in hash order, so its backup comes early."""
 ARRIVAL_SECONDS = 60.0
-"""A partly received copy is dropped after this long without an update, because its origin must have dropped it."""
+"""A partly replicated request is dropped after this long without an update: its origin must have dropped it."""
 _RETURN_SECONDS = 60.0
-"""How long a client that has read another version is told to retry, while an absent laptop may have that version."""
+"""How long a client that read a divergent version of a response is told to retry, while an absent node may have it."""
 _WANTED_PARTS = 128
-"""Maximum number of parts that one acknowledgement asks for. Their digests then take 2.3 KB."""
+"""Maximum missing data chunks that a follower requests per acknowledgement. Their digests then take 2.3 KB."""
 _REFUSED, _FULL, _OFF = JournalAck("refused"), JournalAck("full"), JournalAck("off")
 
 
 class CopyLedger:
-    """The copies of one node. `is_same` tells whether two versions of an event differ only in statistics."""
+    """One node's replication state machine. `is_same` tells whether two stream events differ only in statistics."""
 
     def __init__(self, store: CopyStore, tombstones: Tombstones, is_same: Callable[[bytes, bytes], bool]) -> None:
         self.store, self.tombstones, self._is_same = store, tombstones, is_same
         self.effects = deque[LedgerEffect]()
         self.peers: Mapping[NodeId, CopyPeer] = {}
         self.incoming: dict[str, tuple[RequestCopy, int]] = {}
-        """Versions that are still catching up, each with the offset at which it may enter the store."""
+        """Requests whose log is still arriving from an origin, each with the offset at which it has caught up."""
         self.uploads: dict[Journal, RequestHeader] = {}
-        """The journals that hold the parts of uploads in progress."""
+        """The temporary logs that hold the data chunks of uploads in progress."""
         self.unconfirmed: dict[str, RequestCopy] = {}
-        """The copies whose origin may be lost or outdated. The driver asks their followers, and calls `settle`."""
+        """The requests whose origin may be lost or superseded. Their followers are queried, then `settle` decides."""
         self._handed_over: set[str] = set()
-        """During this node's removal: the ids of the owner's requests that another laptop has confirmed."""
+        """While this node is being removed from the mesh: its owner's requests that another laptop has stored."""
 
     # --- the origin -----------------------------------------------------------------------------
 
@@ -137,7 +137,7 @@ class CopyLedger:
         self.effects.append(SendJournal(copy))
 
     def may_return(self, copy: RequestCopy, view: CopyView) -> bool:
-        """Whether an unreachable node may still have the version that a client of this diverged copy was reading."""
+        """Whether an unreachable node may still have the version of a diverged response that a client was reading."""
         absent = (
             {*copy.followers, *(() if copy.is_origin else (copy.version.origin,))} - self.peers.keys() - view.hung_up
         )
@@ -145,7 +145,10 @@ class CopyLedger:
         return is_open and bool(absent) and view.wall_time < copy.touched_at + _RETURN_SECONDS
 
     def diverge(self, copy: RequestCopy, view: CopyView, *, is_lost: bool = False) -> None:
-        """Abort this version: a client has read a divergent one. The fork stays open to detect more such clients."""
+        """Abort this node's version of a response, because a client has read a divergent one.
+
+        The journal's point of divergence (its fork) stays open, to detect more such clients.
+        """
         what = "the response was continued on another laptop, which lacked the part already sent"
         copy.journal.drop_unusable()
         copy.journal.fail(Diverged(what, do="send the request again"), is_lost=is_lost)
@@ -255,7 +258,7 @@ class CopyLedger:
         return _ack(copy, copy.journal.usable)
 
     def _refuse(self, peer: NodeId, update: JournalUpdate, view: CopyView) -> JournalAck:
-        """Refuse an update for lack of room.
+        """Refuse a replication update for lack of storage space.
 
         If this node is the origin of an older epoch, the request has a split brain. This node then steps down in favour
         of `peer`, unless its own version has a result and the peer's is still running.
@@ -287,7 +290,7 @@ class CopyLedger:
         return self._refuse(peer, update, view)
 
     def _accept(self, later: RequestCopy, view: CopyView) -> RequestCopy:
-        """Add a version that has caught up, or reconcile it with this node's copy. Returns the copy in the store."""
+        """Store a request whose log has fully arrived, or reconcile it with this node's version. Returns the winner."""
         del self.incoming[later.request_id]
         if (own := self.store.get(later.request_id)) is None:
             self.store.add(later)
@@ -311,7 +314,7 @@ class CopyLedger:
         return own
 
     def restored(self, copy: RequestCopy) -> None:
-        """Handle a copy that was loaded from disk: apply its tombstones, and look for its origin.
+        """Handle a file or batch that was loaded from disk: apply its tombstones, and look for its origin.
 
         The copy may have been deleted just before a crash, without the deletion reaching the disk.
         """
@@ -325,7 +328,7 @@ class CopyLedger:
     # --- finding origins ------------------------------------------------------------------------
 
     def asked_for(self, peer: NodeId, copy: RequestCopy, view: CopyView, *, is_saved: bool) -> HeldCopy:
-        """Handle a query from `peer`, which wants the copy or is looking for its origin.
+        """Handle a query from `peer`, which wants a copy of the request or is looking for its origin.
 
         An origin replies with `can_take_over` only once it has saved the copy, because a node that is being removed
         then deletes its own copy.
@@ -346,7 +349,7 @@ class CopyLedger:
             self.effects.append("unconfirmed")
 
     def latest(self, summaries: Iterable[RequestSummary], privacy: CopyPrivacy) -> list[RequestSummary]:
-        """For each request, the summary of the version that `reconcile` will keep.
+        """Of several nodes' summaries of each request, pick the version that would win after a split brain.
 
         A node that has just returned may still have deleted requests, or a later epoch of one that has ended elsewhere.
         """
@@ -362,10 +365,10 @@ class CopyLedger:
     def settle(
         self, copy: RequestCopy, others: Mapping[NodeId, HeldCopy], view: CopyView, *, is_origin_silent: bool
     ) -> None:
-        """Hold the election for an unconfirmed copy: take over unless `others` has an origin or a more advanced copy."""
+        """Elect a request's origin: take over, unless a node in `others` is the origin or has a more advanced log."""
         origins = {node for node, each in others.items() if each.is_origin and each.version >= copy.version}
         if copy.is_origin or origins:
-            # Any newer origin made this node its follower when asked for its copy. Its journal will replace this one.
+            # If a newer origin exists, the query has made this node its follower, and its log will replace this node's.
             if copy.is_origin or copy.origin in self.peers:
                 self.unconfirmed.pop(copy.request_id, None)
             staying = {node for node in origins & self._backups() if others[node].can_take_over}
@@ -435,7 +438,7 @@ class CopyLedger:
                 self.offer_again(copy)
 
     def depart(self) -> list[RequestCopy]:
-        """Drop the copies that another laptop has confirmed. Returns those whose hand-over is worth waiting for."""
+        """During this node's removal, give up requests that another laptop has stored. Returns those to wait for."""
         self.resign()
         backups, left = self._backups(), list[RequestCopy]()
         for copy in self.only_copies():
@@ -450,7 +453,7 @@ class CopyLedger:
         return left
 
     def only_copies(self) -> list[RequestCopy]:
-        """During this node's removal: the copies that no other laptop has confirmed."""
+        """While this node is being removed from the mesh: the requests that no other laptop has stored yet."""
         return [each for each in self.store if each.is_copied and each.request_id not in self._handed_over]
 
     def end_departure(self, view: CopyView) -> None:
@@ -507,7 +510,7 @@ class CopyLedger:
                 self.drop(copy)
 
     def lose(self, digests: set[bytes]) -> list[SessionId]:
-        """Drop everything that has one of these damaged parts. Returns the ids of the copies."""
+        """Drop all requests and uploads that use one of the damaged data chunks `digests`. Returns the request ids."""
         self._end_arrivals(lambda _, journal: not digests.isdisjoint(journal.parts))
         lost = [copy for copy in self.store if not digests.isdisjoint(copy.journal.parts)]
         for copy in lost:

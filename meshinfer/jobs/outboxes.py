@@ -42,14 +42,14 @@ _log = logging.getLogger(__name__)
 _PACE_SECONDS = 0.15
 """Minimum interval between the calls that carry only new tokens. Raising it makes a stream arrive in larger bursts."""
 _HOLD_SECONDS = 1.0
-"""How long events wait for a follower that makes no progress. Raising it lengthens the pause when its lid closes."""
+"""How long stream events are held back for a stalled follower. Raising it lengthens the pause when that node sleeps."""
 _FIRST_HOLD_SECONDS = 5.0
-"""How long the first events wait for the request's inputs to arrive, which may include photos."""
+"""How long a response's first events are held back while its inputs, perhaps photos, are copied to a follower."""
 _CALL_SECONDS = 10.0
 _RETRY_SECONDS = 0.5
 _MESSAGE_BYTES = 3 * PART_BYTES
 _UPDATE_BYTES = 4096
-"""Allowance for an update without its data and parts, and for its acknowledgement."""
+"""Bytes reserved in a message for one replication update's metadata, and for its acknowledgement."""
 
 
 _Sent = tuple[RequestCopy, FollowerState, JournalUpdate, list[ValuePart]]
@@ -89,7 +89,7 @@ class Outboxes:
         self._acknowledged, self._changed, self._data_of, self._method = acknowledged, changed, data_of, method
         self._outboxes: dict[NodeId, _Outbox] = {}
         self._held_back: dict[str, RequestCopy] = {}
-        """The copies whose commit waits for an in-sync follower."""
+        """The requests whose latest log entries wait for an in-sync follower's acknowledgement."""
         self._holds = ChangeSignal()
         self._nursery: trio.Nursery | None = None
 
@@ -111,7 +111,7 @@ class Outboxes:
                 self._check_followers(copy)
 
     def send(self, copy: RequestCopy, *, only: NodeId | None = None, is_urgent: bool = False) -> None:
-        """Queue an update for each live follower of the copy, or for the follower `only`."""
+        """Queue a log update for each live follower of the request, or for the follower `only`."""
         live = self._this_node.mesh.topology().by_id
         for node, follower in copy.followers.items():
             if only in (None, node) and node in live and not follower.is_refusing and (outbox := self._outbox(node)):
@@ -128,7 +128,7 @@ class Outboxes:
                 outbox.urgent.notify()
 
     async def flushed(self) -> None:
-        """Wait until everything is sent."""
+        """Wait until all queued log updates and tombstones are sent."""
         while self._outboxes:
             await next(iter(self._outboxes.values())).done.wait()
 
@@ -166,7 +166,7 @@ class Outboxes:
         return self._outboxes.get(node)
 
     async def _run_outbox(self, node: NodeId, outbox: _Outbox) -> None:
-        """Send until nothing is left, or the node is gone. A node that returns is offered everything again."""
+        """Send a peer's queued updates until none is left or it is lost. If it returns, all are offered again."""
         failures = 0
         while (outbox.running or outbox.ended or outbox.deleted) and node in self._this_node.mesh.topology().by_id:
             urgent, begun = outbox.urgent.watch(), trio.current_time()
@@ -200,7 +200,7 @@ class Outboxes:
         return acks
 
     def _updates(self, node: NodeId, outbox: _Outbox) -> list[_Sent]:
-        """Take the next message's updates from the outbox. Those for which readers wait come first."""
+        """Take the next message's log updates from the outbox. Updates that clients are waiting for come first."""
         sent, room = list[_Sent](), _MESSAGE_BYTES
         for request_id in tuple(islice(chain(outbox.running, outbox.ended), MAX_BATCH)):
             if room < _UPDATE_BYTES:
@@ -213,7 +213,7 @@ class Outboxes:
                 follower.sent = max(follower.sent, update.offset + len(update.data))
                 room -= _UPDATE_BYTES + len(update.data) + sum(part.size_bytes for part in parts)
                 sent.append((copy, follower, update, parts))
-                # Send the tombstones of deleted result files too, so that the follower does not ask for their parts.
+                # Send the tombstones of deleted result files too, so that the follower does not ask for their data.
                 for position in copy.journal.erased:
                     outbox.deleted[result_file_ids(copy.header.handle)[position]] = None
         return sent
@@ -240,7 +240,7 @@ class Outboxes:
 
 
 def _update(copy: RequestCopy, follower: FollowerState, room: int) -> tuple[JournalUpdate, list[ValuePart]]:
-    """The next update without its parts, and those parts."""
+    """Build a follower's next log update, and list the data chunks whose bytes the caller must add to it."""
     journal, parts = copy.journal, list[ValuePart]()
     for part in filter(None, map(journal.parts.get, follower.wanted)):
         if part.size_bytes > room:

@@ -27,13 +27,13 @@ class DataRights(IntEnum):
 
     NONE = 0
     PROGRESS = 1
-    """See the handle, size and progress of running work, and stop it."""
+    """The caller may stop a running request, and see its size, its progress and a digest of its secret id."""
     BY_ID = 2
-    """Read, use and delete a file, batch or response, given its id."""
+    """The caller may read, use and delete a file, batch or response, if it knows the id."""
     LISTED = 3
-    """See the id of a file, batch or response in lists."""
+    """The caller may see the id of a file, batch or response in lists."""
     OWN = 4
-    """Include the data in a bulk deletion of everything that the caller has sent."""
+    """The caller owns the data, so a bulk deletion of everything that the caller has sent includes it."""
 
 
 def rights_of(header: RequestHeader, client_key_id: str, *, was_sent_here: bool) -> DataRights:
@@ -48,6 +48,6 @@ def rights_of(header: RequestHeader, client_key_id: str, *, was_sent_here: bool)
 
 
 def with_known_laptop(header: RequestHeader, version: JournalVersion) -> RequestHeader:
-    """Complete a header of release 0.9.0 or earlier, which names no laptop. In epoch 1, the origin is the sender."""
+    """Add the sending laptop to a header from release 0.9.0 or earlier. In epoch 1, that is the request's origin."""
     is_known = version.epoch == 1 and not (header.client_key_id or header.laptop_id)
     return replace(header, laptop_id=version.origin) if is_known else header

@@ -19,7 +19,7 @@ _TABLE_LEAF = 13
 _PAGE_HEADER_BYTES = {2: 12, 5: 12, 10: 8, _TABLE_LEAF: 8}
 """Header size by page type, which is a b-tree page's first byte. In an overflow page, that byte is zero."""
 _TREE_ENTRIES = (1, 5)
-"""The types with which a pointer map marks the root and the other pages of a b-tree."""
+"""The entry types with which an SQLite pointer map marks the root and the other pages of a b-tree."""
 _INTEGER_BYTES = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
 """The size of a number in a record, indexed by SQLite's serial type."""
 

@@ -1,4 +1,4 @@
-"""Which detached requests a node may hold, by the cache's rules and the clients' keys. Pure."""
+"""Decides which replicated requests a node may store, given the cache's privacy settings and revoked keys. Pure."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from meshinfer.wire.detached import RequestHeader
 
 @dataclass(frozen=True, slots=True)
 class CopyPrivacy:
-    """A snapshot of the rules that decide which copies this node may keep."""
+    """A snapshot of the privacy rules that decide which replicated requests this node may store."""
 
     stores_cache: bool = True
-    """False if the cache is off on this node or in the mesh. The node then takes no new copies, and keeps its others."""
+    """False after `cache off` here or in the mesh. The node then stores no further requests, but keeps those it has."""
     removed_keys: frozenset[str] = frozenset()
     erased_at: int = 0
     """The time of the latest `cache clear` by release 0.9.0 or earlier, which also deleted files and batches."""

@@ -1,4 +1,4 @@
-"""Records a detached request's sessions in its journal, and replays them after a takeover.
+"""Records a background request's generated tokens in its journal, and replays them after another node takes over.
 
 The parsers' state depends only on the tokens. So a new origin runs the request from its start, and gets the recorded
 tokens at once. The last session is reopened meanwhile, and resumes from the KV cache as after a failover.
@@ -36,7 +36,7 @@ _decoder = msgspec.msgpack.Decoder(_Step)
 
 
 class RecordedSessions:
-    """Wraps `generate` for the consecutive sessions of one request."""
+    """Wraps `generate` for one request's sessions, to log their tokens and replay them after a takeover."""
 
     def __init__(self, generate: _Generate, writer: JournalWriter) -> None:
         self._generate, self._writer = generate, writer

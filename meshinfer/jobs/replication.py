@@ -61,7 +61,7 @@ from meshinfer.wire.warning_topics import WarningTopic
 _log = logging.getLogger(__name__)
 
 RETRY_SECONDS = 0.2, 5.0
-"""The shortest and the longest pause between two searches for an origin."""
+"""The shortest and the longest pause between two searches for the node that runs a replicated request."""
 _FETCH_SECONDS = 120.0
 """Time limit for fetching a response's copy from another node. The copy may include 100 MB of photos."""
 _MEET_SECONDS = 3.0
@@ -70,13 +70,13 @@ _DELETE_SECONDS = 2.0
 """How long a deletion waits for its tombstone to reach the other nodes. An unreachable one gets it later."""
 _HAND_OVER_SECONDS = 5.0
 _OFFERS = Backoff(30.0, 3600.0)
-"""The pauses before a refused copy is offered again. They are long, because each offer may send much of a file."""
+"""Back-off for replicating a file again after peers refused it. It is long, because each try may send much data."""
 _RECHECK_SECONDS = 10.0
-"""Interval for writing tombstones again on a full disk, and for updating the warning of missing copies."""
+"""Interval for writing tombstones again on a full disk, and for updating the warning about unreplicated files."""
 
 
 class ReplicatedRequests(DetachedRequests):
-    """The detached requests of a node in a mesh. `removed_keys` returns the ids of the clients' keys that were removed."""
+    """A node's background requests, replicated across the mesh. `removed_keys` returns the ids of revoked API keys."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class ReplicatedRequests(DetachedRequests):
         )
         self._started_at, self._departs_until = math.inf, -math.inf
         self._fetching = Counter[str]()
-        """The requests for whose copies a client of this node waits."""
+        """The requests that this node is fetching from other nodes, because one of its clients has asked for them."""
         self._signals = {each: ChangeSignal() for each in get_args(CopySignal)}
         self._watches = {each: signal.watch() for each, signal in self._signals.items()}
         self._saving_tombstones = trio.Lock()
@@ -212,7 +212,7 @@ class ReplicatedRequests(DetachedRequests):
             await self._outboxes.flushed()
 
     async def leave(self) -> None:
-        """Send what has ended since `hand_over`, and tell this node's remaining readers to go elsewhere."""
+        """Replicate the last changes before this node exits, and tell its streaming clients to use another node."""
         await self.hand_over()
         self._has_left = True
         for copy in self.store.running():
@@ -223,7 +223,7 @@ class ReplicatedRequests(DetachedRequests):
             await self._save_tombstones()
 
     async def depart(self, seconds: float, removal_seconds: float) -> int:
-        """Hand all copies over to other nodes, for at most `seconds`, because this node is being removed.
+        """Hand all stored requests over to other nodes, for at most `seconds`, because this node is being removed.
 
         Copies that were handed over are deleted, unless they are the owner's. The node accepts no new ones for
         `removal_seconds`. Returns the number of copies that no other laptop has taken, which stay here.
@@ -285,7 +285,7 @@ class ReplicatedRequests(DetachedRequests):
         return encode(CopyReply(tuple(acks)))
 
     async def _seek_second_copies(self) -> None:
-        """While all other laptops refuse to replicate a copy, show a warning, and periodically offer the copy again."""
+        """While all other laptops refuse to replicate a file or batch, show a warning, and periodically retry."""
         while True:
             await self._watches["refusals"].changed()
             await trio.sleep(1.0)  # give the next backup time to accept the copy before warning
@@ -361,8 +361,8 @@ class ReplicatedRequests(DetachedRequests):
             self._fetching -= Counter(wanted)
 
     async def _await_copies(self, wanted: list[str], client_key_id: str | None) -> None:
-        # Files and batches have no time limit while they arrive, because they can be large. The ledger drops a transfer
-        # that has stalled.
+        # Files and batches have no time limit while they arrive, because they can be large. `CopyLedger.expire` drops
+        # a transfer that has stalled.
         begun, fetch_seconds = trio.current_time(), math.inf if self._storage.is_on_disk else _FETCH_SECONDS
         while wanted:
             found, is_complete = await self._search(wanted, client_key_id)
@@ -398,7 +398,7 @@ class ReplicatedRequests(DetachedRequests):
         return [each for each in request_ids if each not in left], is_complete
 
     async def _find_origins(self) -> None:
-        """Query the followers of each copy whose origin is in doubt, and let the ledger decide on a takeover."""
+        """Query the followers of each request whose origin may be lost, and decide whether this node takes over."""
         backoff, retries, ledger = Backoff(*RETRY_SECONDS), 0, self._ledger
         while True:
             with trio.move_on_after(backoff.seconds(retries) if ledger.unconfirmed else math.inf) as waiting:
@@ -457,7 +457,7 @@ class ReplicatedRequests(DetachedRequests):
 
     async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
         await super()._announce(tombstones)
-        if self._storage.is_on_disk:  # without the tombstone, another laptop's copy would return after a crash
+        if self._storage.is_on_disk:  # if a crash lost the tombstone, a peer's copy would undo the deletion
             await self._save_tombstones()
         with trio.move_on_after(_DELETE_SECONDS):
             await self._outboxes.tombstones_sent(frozenset(map(name_of, tombstones)))
@@ -472,10 +472,10 @@ class ReplicatedRequests(DetachedRequests):
             await self._watches["deletions"].changed()
             while not await self._save_tombstones():  # noqa: ASYNC110 - no event says that a disk has room again
                 await trio.sleep(_RECHECK_SECONDS)
-            await trio.sleep(0.2)  # a script that deletes thousands of responses causes few writes
+            await trio.sleep(0.2)  # batch the writes, in case a script deletes thousands of responses
 
     async def _expire(self) -> None:
-        """Free expired copies. They are unreadable from the moment of their expiry."""
+        """Periodically free expired requests and files. Reads check the expiry themselves, so a delay is harmless."""
         while True:
             if not (self._storage.expire(time.time()) or len(self.store) or self._ledger.incoming):
                 await self._watches["copies"].changed()

@@ -1,4 +1,4 @@
-"""Runs and serves the detached requests of one node. `replication` connects this to the mesh.
+"""Runs and serves one node's requests that outlive their connection. `replication` connects this to the mesh.
 
 A worker generates the response and writes it to a journal, whether or not anybody reads. Readers follow the journal
 from any position. This package treats events as bytes; the API's worker knows their protocol.
@@ -31,15 +31,15 @@ from meshinfer.wire.requests import Waiting
 log = logging.getLogger(__name__)
 
 ASK_SECONDS = 1.5
-"""Time limit for asking a node which copies it has. Raising it delays a takeover while a second laptop is silent."""
+"""Time limit for asking a node which requests it stores. Raising it delays a takeover if a second node is silent."""
 REACH_SECONDS = 15.0
 """How long a client waits for an origin to reply or be replaced. Detecting a suspended node takes up to 6 s."""
 _SILENT_SECONDS = 60.0
-"""A follower that is asked for a summary queries an origin that has been silent for this long."""
+"""When a client asks for a request's status, a follower checks on the origin if that has been silent this long."""
 _HEARTBEAT_SECONDS = 1.5
 """Interval of heartbeats on a stream without events. The web page fails over if it misses a few in a row."""
 _CATCH_UP_SECONDS = 5.0
-"""How long a client that has read further than this node's copy waits for it to catch up, before it is refused."""
+"""How long a resuming client waits for this node's log to reach the client's position, before it is refused."""
 _CANCEL_SECONDS = 20.0
 """Time limit for a cancellation, which may have to wait for a takeover."""
 _BATCH_EVENTS = 256
@@ -71,7 +71,7 @@ class JournalWriter:
     def __init__(self, copy: RequestCopy, requests: DetachedRequests) -> None:
         self.header, self.epoch, self.journal = copy.header, copy.version.epoch, copy.journal
         self.cancellation = trio.CancelScope()
-        """Cancelled when a client cancels the request, or none has read it for too long. The worker then ends it."""
+        """Cancelled if a client cancels the request, or no client reads it for too long. The worker then ends it."""
         self.is_abandoned = False
         self.scope, self.done = trio.CancelScope(), trio.Event()
         self._copy, self._requests = copy, requests
@@ -83,7 +83,7 @@ class JournalWriter:
             self._written()
 
     def reserve(self, size_bytes: int) -> None:
-        """Claim room for a value of the next `put`. Raises NoRoom beyond the key's share, or while the disk is full."""
+        """Reserve storage for the next `put`. Raises NoRoom beyond the API key's quota, or while the disk is full."""
         self._requests.require_room(size_bytes, self.header.client_key_id)
         if not self.scope.cancel_called:
             self.journal.reserve(size_bytes)
@@ -94,7 +94,7 @@ class JournalWriter:
             self._written()
 
     def add_event(self, event: bytes) -> None:
-        """Append the next event. After a takeover, the worker repeats the earlier ones first, which are only compared.
+        """Append the next stream event. Events regenerated after a takeover are only compared with the logged ones.
 
         Raises:
             Diverged: a repeated event differs.
@@ -109,7 +109,7 @@ class JournalWriter:
             self._written()
 
     def skip_replay(self) -> None:
-        """Append further events without repeating the earlier ones."""
+        """After a takeover, append new events at the log's end, without first regenerating the recorded ones."""
         self._events = self.journal.events
 
     def note(self, waiting: Waiting | None) -> None:
@@ -119,7 +119,7 @@ class JournalWriter:
 
     def end(self, outcome: RequestOutcome, event: bytes) -> None:
         if not self.scope.cancel_called:
-            # Record an unread response as failed: in a split brain, `reconcile` then prefers the other origin's.
+            # Record a response that nobody read as failed, so that after a split brain the other origin's version wins.
             self.journal.end("failed" if self.is_abandoned else outcome, event)
             self._copy.waiting = None
             self._written()
@@ -131,7 +131,7 @@ class JournalWriter:
 
 
 class DetachedRequests:
-    """The detached requests of a node without a mesh."""
+    """Runs and stores requests that outlive their connection, on one node. A subclass adds replication."""
 
     def __init__(
         self, store: CopyStore | None = None, storage: CopyStorage | None = None, tombstones: Tombstones | None = None
@@ -201,7 +201,7 @@ class DetachedRequests:
 
     @contextmanager
     def uploading(self, header: RequestHeader) -> Generator[Journal]:
-        """Yield a journal that holds an upload's parts and counts them against its client key's quota.
+        """Yield a journal that holds an upload's data chunks and counts them against its client key's quota.
 
         The journal is closed early if the upload must be deleted.
         """
@@ -262,7 +262,7 @@ class DetachedRequests:
         return copy
 
     def _act(self) -> None:
-        """Carry out the ledger's effects. Call this after each of its events."""
+        """Carry out the effects that the replication state machine has queued. Call this after each of its events."""
         while self._ledger.effects:
             self._carry_out(self._ledger.effects.popleft())
 
@@ -284,7 +284,7 @@ class DetachedRequests:
                 pass
 
     def _run(self, copy: RequestCopy, work: Work | None = None) -> None:
-        """Start a worker. Without `work`, it resumes from the journal."""
+        """Start the task that generates a response. Without `work`, it resumes the request from its journal."""
         before, writer = self._stop(copy), JournalWriter(copy, self)
         self._writers[copy.request_id] = writer
         # A node that takes over after hours of sleep must not generate a response for which nobody waits any more.
@@ -342,13 +342,13 @@ class DetachedRequests:
     # --- reading --------------------------------------------------------------------------------
 
     def rights(self, header: RequestHeader, client_key_id: str) -> DataRights:
-        """What a client's key may do with a request, or this laptop's owner if the id is empty. Threads may call this."""
+        """What a client's key may do with a request. An empty id means this laptop's owner. Threads may call this."""
         copy = self.store.get(header.request_id)
         was_sent_here = (copy is not None and copy.is_own) or header.laptop_id == self._laptop_id
         return rights_of(header, client_key_id, was_sent_here=was_sent_here)
 
     def held(self, request_id: str, client_key_id: str | None) -> RequestCopy | None:
-        """This node's copy, if the key may read it. A key of None may read everything. Threads may call this."""
+        """This node's copy of a request, if the key may read it. A key of None may read all. Threads may call this."""
         copy = self.store.get(request_id)
         if copy is None or time.time() >= copy.expires_at:
             return None
@@ -372,7 +372,7 @@ class DetachedRequests:
         return [each.header for each in self.store]
 
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
-        """The summaries of all nodes. Raises PeerLost if a request asked for by id may be at an unreachable node."""
+        """Summarise the requests on all nodes. Raises PeerLost if one asked for by id may be at an unreachable node."""
         return self._own_summaries(request)
 
     def _own_summaries(self, request: SummariesRequest) -> list[RequestSummary]:
@@ -472,14 +472,18 @@ class DetachedRequests:
             phase = _phase_of(copy.waiting) and phase
 
     def _readable(self, copy: RequestCopy, position: int) -> int:
-        """The number of events that a reader at `position` may have now. At a fork, it asks the origin to close it."""
+        """The number of events that a client at `position` may read now.
+
+        Where versions of the response may diverge (a fork), this first asks the origin to commit to its own version.
+        """
         if (fork := copy.journal.fork) and fork.position <= position < copy.events and not copy.wants_fork_closed:
             copy.wants_fork_closed = True
             self.changed(copy)
             self._ask_origin(copy)
         if fork := copy.journal.fork:
             return min(fork.position, copy.events)
-        # Wait until the fork's closing is committed. A follower that took over without it would refuse this reader.
+        # Serve no events past a point of possible divergence until a follower knows that this version is being read.
+        # Otherwise that follower would refuse this client after a takeover.
         return copy.events if copy.journal.fork_closed_at <= copy.released else position
 
     async def cancel(self, copy: RequestCopy) -> None:
@@ -501,7 +505,7 @@ class DetachedRequests:
         self._act()
 
     async def delete_all(self, headers: Iterable[RequestHeader]) -> None:
-        """Like `delete`, for requests that any node holds. The caller has checked the rights."""
+        """Stop and delete requests on all nodes, whichever holds them. The caller has checked the access rights."""
         await self._announce(
             [Tombstone(each.handle, each.life_seconds + each.unread_seconds, None) for each in headers]
         )
@@ -520,7 +524,7 @@ class DetachedRequests:
         return self._ledger.tombstones.has_deleted(named)
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
-        """Read the bytes of these parts. Raises PeerLost if one is damaged or deleted."""
+        """Read the bytes of the data chunks `parts`. Raises PeerLost if one is damaged or deleted."""
         return await self._storage.data_of(parts)
 
     async def until(self, copy: RequestCopy, is_so: Callable[[], object], seconds: float) -> None:
@@ -549,7 +553,7 @@ class DetachedRequests:
             raise cut_off()
 
     def _ask_origin(self, copy: RequestCopy) -> None:
-        """Ask the origin for an update, whose acknowledgement carries what this node's clients have asked for."""
+        """Ask the origin for a log update. Its acknowledgement forwards local clients' actions, such as a cancel."""
         self._ledger.seek_origin(copy)
         self._act()
 

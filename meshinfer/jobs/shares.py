@@ -16,7 +16,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 RUNNING_SHARE = 2 / 3
-"""New requests are admitted up to this share of a store. The rest is for their growth."""
+"""New background requests are admitted up to this share of the storage limit. The rest is for their growth."""
 _RESULTS_SHARE = 0.9
 """Running batches pause when the store is this full. The rest is for the error results of cancelled batches."""
 

@@ -1,4 +1,4 @@
-"""Where a node keeps its copies: `CopyStorage` in memory, and `DiskCopyStorage` also in a file."""
+"""Where a node keeps replicated requests and files: `CopyStorage` in memory, and `DiskCopyStorage` also on disk."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _WARNING_SECONDS = 24 * 3600.0
 
 
 class CopyStorage:
-    """Keeps the copies only in memory, so there is nothing to save."""
+    """Keeps replicated requests only in memory, so its methods for saving do nothing."""
 
     is_on_disk = False
 
@@ -36,7 +36,7 @@ class CopyStorage:
         self.failure: NoRoom | None = None
         """Why the latest changes are not saved."""
         self.on_loss: Callable[[set[bytes]], Sequence[str]] = lambda _digests: ()
-        """Drops the copies that have one of these damaged parts, and returns their ids."""
+        """Called with the digests of damaged data chunks. Drops the requests that use them, and returns their ids."""
 
     async def run(self, is_deleted: Callable[[str], bool]) -> None:
         """Save changes until cancelled."""
@@ -52,23 +52,23 @@ class CopyStorage:
         """Wait until all changes are saved. Raises NoRoom."""
 
     async def save_deletions(self) -> None:
-        """Wait until no file has the bytes of dropped copies. Raises NoRoom."""
+        """Wait until deleted requests are erased from the disk. Raises NoRoom if that fails."""
 
     def is_saved(self, request_id: str) -> bool:
-        """Whether the copy is saved, perhaps without its latest changes."""
+        """Whether the request is saved on this node, perhaps without its latest changes."""
         return self.store.get(request_id) is not None
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
-        """Read the bytes of these parts. Raises PeerLost if one is damaged or deleted."""
+        """Read the bytes of the data chunks `parts`. Raises PeerLost if one is damaged or deleted."""
         return [part.data for part in parts]
 
     def follow_mesh(self, mesh_ids: Sequence[str]) -> list[RequestCopy]:
-        """Record the mesh's current and earlier ids. Returns the copies that were hidden as another mesh's until now."""
+        """Record the mesh's current and earlier ids. Returns stored requests that were hidden as another mesh's."""
         del mesh_ids
         return []
 
     def expire(self, wall_time: float) -> bool:
-        """Delete the expired copies of other meshes. Returns whether any are left."""
+        """Delete expired files and batches of meshes that this node has left. Returns whether any others remain."""
         del wall_time
         return False
 
@@ -93,7 +93,7 @@ class DiskCopyStorage(CopyStorage):
             self._name_meshes()
 
     def _name_meshes(self) -> None:
-        """Add the mesh id to the copies that release 0.8.0 saved without one.
+        """Add the mesh id to the files and batches that release 0.8.0 saved without one.
 
         They belong to the mesh in which the agent last ran, and the stored id of that mesh is about to be overwritten.
         """
@@ -214,7 +214,7 @@ class DiskCopyStorage(CopyStorage):
                 self._disk.written(changes)
 
     async def _salvage(self) -> None:
-        """Scan a corrupt database file, and drop the copies that lost data. The next save rebuilds the file."""
+        """Scan a corrupt database file, and drop the requests that lost data. The next save rebuilds the file."""
         intact = (await self._this_node.in_thread(self._database.scan)).part_sizes
         lost = self._disk.saved_digests() - intact.keys()
         self._report_damage([*self.on_loss(lost), *self._discard(lambda copy: not lost.isdisjoint(copy.journal.parts))])

@@ -1,4 +1,4 @@
-"""The copies of detached requests and files that one node holds, within limits for memory and age. Pure."""
+"""One node's copies of background requests and uploaded files, within limits for memory and age. Pure."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from meshinfer.wire.detached import JournalUpdate, JournalVersion, RequestHeader
 from meshinfer.wire.requests import Waiting
 
 MEMORY_BYTES = 192 * MIB
-"""Size limit for all copies on a node.
+"""Memory limit for all background and stored responses that a node holds.
 
 A coding agent's conversation takes 0.1 to 1 MB, a photo about 4 MB, and a streamed token about 250 bytes.
 """
@@ -26,7 +26,7 @@ _KEY_SHARE = 1 / 8
 Raising it lets a key evict more of the owner's requests.
 """
 MAX_COPIES = 10_000
-"""Maximum number of copies on a node. Each takes about 2 KB beyond its content, and 2 µs at each change of members."""
+"""Maximum number of stored requests on a node. Each costs about 2 KB of overhead, and 2 µs per membership change."""
 
 
 @dataclass(eq=False, slots=True)
@@ -43,12 +43,12 @@ class FollowerState:
     """Since when the follower has lagged without progress."""
     is_refusing: bool = False
     refusal: str = ""
-    """The `JournalAck.status` of its last refusal."""
+    """Why the follower last refused an update, as a `JournalAck.status` such as "full"."""
 
 
 @dataclass(eq=False, slots=True)
 class RequestCopy:
-    """One node's copy of a detached request, or of an uploaded file."""
+    """One node's copy of a request that outlives its connection, or of an uploaded file."""
 
     header: RequestHeader
     version: JournalVersion
@@ -59,7 +59,7 @@ class RequestCopy:
     is_copied: bool = True
     """Whether other nodes may hold the request."""
     followers: dict[NodeId, FollowerState] = field(default_factory=dict[NodeId, FollowerState])
-    """The other nodes that may have a copy. Only the origin knows how much they have."""
+    """The other nodes that may have a copy of the request. Only the origin knows their replication progress."""
     unlisted: set[NodeId] = field(default_factory=set[NodeId])
     """Nodes with a copy from an earlier epoch, which the present origin does not know of yet."""
     released: int = 0
@@ -73,7 +73,7 @@ class RequestCopy:
     is_read: bool = False
     """Whether a client has read this copy since the last acknowledgement to the origin."""
     wants_fork_closed: bool = False
-    """Whether a reader is waiting for the origin to close the journal's fork, so that it can read on."""
+    """Whether a client waits to read past a point where versions may diverge, which the origin must first permit."""
     is_cancelled: bool = False
     has_resigned: bool = False
     is_dropped: bool = False
@@ -82,7 +82,7 @@ class RequestCopy:
     is_own: bool = False
     """Whether this laptop's owner made the request here. Unlike `header.laptop_id`, this survives a new node id."""
     successor: NodeId | None = None
-    """The origin of a later version, if this node has stepped down but has no room for that version."""
+    """The node that took over the request, if this node has stepped down but has no room for that node's log."""
 
     @property
     def origin(self) -> NodeId:
@@ -109,11 +109,11 @@ class RequestCopy:
 
     @property
     def size_bytes(self) -> int:
-        """The copy's size, including the parts that it shares with others."""
+        """The size of the request's log and data chunks, including chunks that it shares with other requests."""
         return len(self.journal.data) + self.journal.part_bytes
 
     def learn_laptop(self, laptop_id: str) -> None:
-        """Fill in the sender's laptop from another node's header, if the stored one lacks it (`with_known_laptop`)."""
+        """Record which laptop sent the request, as a peer reports it, if an old stored header does not say."""
         if laptop_id and not self.header.laptop_id:
             self.header = replace(self.header, laptop_id=laptop_id)
 
@@ -129,7 +129,7 @@ class RequestCopy:
 
 
 class CopyStore:
-    """Copies by request id, in the order of their arrival. Threads may call `get`."""
+    """This node's stored requests and files by id, in the order of their arrival. Threads may call `get`."""
 
     def __init__(self, limit_bytes: int = MEMORY_BYTES) -> None:
         self.limit_bytes = limit_bytes
@@ -138,7 +138,7 @@ class CopyStore:
         self._by_handle: dict[str, RequestCopy] = {}
         self._by_key = defaultdict[str, dict[str, RequestCopy]](dict)
         self._accounts = defaultdict[str, PartPool](PartPool)
-        """What each client's key holds, including uploads and copies that are still arriving."""
+        """The storage that each client's key uses, including uploads and requests that are still arriving."""
 
     def __iter__(self) -> Iterator[RequestCopy]:
         return iter(tuple(self._by_id.values()))
@@ -172,7 +172,7 @@ class CopyStore:
 
     @property
     def is_overfull(self) -> bool:
-        """Whether copies must be evicted."""
+        """Whether the store exceeds its size or count limit, so that requests must be evicted."""
         return self.pool.size_bytes > self.limit_bytes or len(self._by_id) > MAX_COPIES
 
     def usage(self, size_bytes: int, client_key_id: str) -> StoreUsage:
@@ -182,7 +182,7 @@ class CopyStore:
         return StoreUsage(self.limit_bytes, total, own, of_keys, is_owner=not client_key_id)
 
     def size_of(self, parts: Iterable[ValuePart]) -> int:
-        """The bytes that a new request with these parts counts for at admission. Identical parts count once."""
+        """The bytes that admission control charges for a new request's data chunks. Identical chunks count once."""
         return sum({part.digest: part.size_bytes for part in parts}.values())
 
     def no_room(self, client_key_id: str = "") -> NoRoom:
@@ -214,7 +214,7 @@ class CopyStore:
         return not is_new or update.is_ended or self.admits(update.size_bytes, update.header.client_key_id)
 
     def takes_more(self, size_bytes: int, client_key_id: str) -> bool:
-        """Whether a copy that this node holds may grow by `size_bytes`."""
+        """Whether a request that this node already stores may grow by `size_bytes`."""
         del size_bytes, client_key_id
         return True
 

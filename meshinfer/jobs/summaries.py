@@ -22,7 +22,7 @@ from meshinfer.wire.detached import MAX_BATCH, RequestSummary, SummariesReply, S
 async def ask_for_summaries(
     mesh: Mesh, method: str, nodes: Iterable[NodeId], request: SummariesRequest
 ) -> tuple[list[RequestSummary], set[NodeId]]:
-    """All summaries of these nodes, and the nodes that have not replied."""
+    """Ask `nodes` for summaries of their stored requests. Returns those, and the nodes that did not reply."""
     found, silent = list[RequestSummary](), set[NodeId]()
 
     async def ask(node: NodeId, asked: SummariesRequest) -> None:

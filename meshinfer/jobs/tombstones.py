@@ -26,11 +26,11 @@ _MAX_TOMBSTONES = 20_000
 Beyond it, those with a client key go first, because a guest can create any number by deleting invented ids.
 """
 _STORED_ID = re.compile(r"^(file-)?[0-9a-f]{32}(-[a-z]+)?")
-"""Matches the id with which release 0.9.0 and earlier began a tombstone's name."""
+"""Matches the plain request id in tombstones saved by release 0.9.0 or earlier, which is replaced by its digest."""
 
 
 def handle_for(named: str) -> str:
-    """The `Tombstone.handle` that deletes the request, or the result file, with this id."""
+    """The digest by which a tombstone refers to the request or result file with the secret id `named`."""
     request_id = request_of_result_file(named) or named
     return named.replace(request_id, handle_of(request_id))
 
