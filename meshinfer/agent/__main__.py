@@ -1,4 +1,4 @@
-"""`python -m meshinfer.agent`: the agent of a further GPU of this machine (`machine.gpu_nodes`)."""
+"""`python -m meshinfer.agent`: runs the node for an additional GPU of this machine (`machine.gpu_nodes`)."""
 
 from meshinfer.agent.main import main
 

@@ -162,7 +162,7 @@ class AgentBackend:
 
     def away(self) -> dict[NodeId, str]:
         cards = [each.card for each in self._waits.absences().absent.values()]
-        if self.roster:  # the roster includes laptops that are away for days, but no replaced or removed ones
+        if self.roster:  # the saved member list has laptops that are away for days, but no replaced or removed ones
             names = {each.node_id: each.name for each in cards}
             cards = [replace(each, name=names.get(each.node_id) or each.called) for each in self.roster.roster.members]
         live = self.topology().by_id

@@ -1,4 +1,4 @@
-"""Writes this node's first card, and keeps its name, models, transfers and load up to date."""
+"""Builds the card that this node gossips at start-up, and keeps its name, models, transfers and load up to date."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ LOOK_AROUND_SECONDS = 2.0
 A model that the command line pulls is announced within this time.
 """
 RESCAN_SECONDS = 120.0
-"""Interval for rescanning the stored models and installed extras even if no file has changed.
+"""Interval for rescanning the stored models and installed optional packages even if no file has changed.
 
 This recovers from an earlier scan that failed to read a file.
 """
@@ -97,7 +97,7 @@ class _StoredModels(TypedDict):
 
 
 def _scan_models(store: ModelStore, parts: PartStore) -> _StoredModels:
-    """Return the card fields that describe the stored models and parts. Blocks on disk I/O."""
+    """Return the card fields that describe the completely and the partly stored models. Blocks on disk I/O."""
     # List models before versions, so that a model stored concurrently is never announced without its version.
     held = store.held()
     return {
@@ -123,13 +123,13 @@ def _parts_beside(held: tuple[HeldModel, ...], parts: tuple[HeldPart, ...]) -> t
 async def refresh_card(
     own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, mesh: Mesh
 ) -> None:
-    """Keep the card up to date with changes outside this process: models on disk, extras, and the machine's load."""
+    """Keep the card up to date with outside changes: models on disk, optional packages, and the machine's load."""
     others, polled_at = OthersLoad(), trio.current_time()
     scanned, scanned_at = None, polled_at
 
     def poll(card: NodeCard, nodes: Sequence[NodeCard]) -> tuple[object, tuple[TransferReport, ...], int]:
         observe_versions(store, nodes)
-        # Pulls are read before the store, so that the card lists a model before it drops the finished pull.
+        # Read the downloads before the model store, so that the card lists a model before dropping its download.
         pulls = running_pulls(store.root)
         of_parts = [(it.info, it.layers(), it.of_ranks(), it.size_bytes, it.is_share) for it in parts.all()]
         state = store.stamp(), of_parts, stamp_of(sys.path), card.models, card.parts, card.rank_parts

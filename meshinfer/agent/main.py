@@ -116,7 +116,7 @@ class Started:
     https_url: str = ""
     """The API's URL for other machines, if there is a TLS certificate. `api_url` then serves only this machine."""
     open_url: str = ""
-    """The API's URL for clients with keys, if `api_open` is set and this machine is in a network."""
+    """The URL at which other machines reach the API with a key, if `api_open` is set and there is a network."""
 
 
 async def run_agent(
@@ -166,7 +166,7 @@ async def run_agent(
         setup = await AgentSetup.measure(settings, on_step, further)
         while True:
             agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
-            # The port stays open during a restart, so clients wait and are not refused.
+            # The API port stays open while the agent restarts with a new identity, so clients wait and are not refused.
             with listener.dup() as own_listener:
                 await _run_until_left(agent, own_listener, certificate, on_step, on_started, on_change, patience)
             if not agent.is_identity_spent:
@@ -229,8 +229,8 @@ async def _run_until_left(
                 # services keep running while seats are handed over, responses end and the departure is announced.
                 nursery.cancel_scope.shield = True
                 await agent.asked_to_leave.wait()
-                # A cancel scope can be entered only once. If the agent is about to restart with a new identity, leave
-                # `patience` unused for the final shutdown.
+                # `patience` is a cancel scope, which can be entered only once. If the agent is about to restart with a
+                # new identity, save that scope for the final shutdown.
                 await _leave(agent.services, mesh, setup.name, None if agent.is_identity_spent else patience)
                 close.set()  # the HTTP server flushes its remaining responses before it closes
             nursery.cancel_scope.cancel()
@@ -338,9 +338,9 @@ def _start_tokenizers(agent: AgentParts, nursery: trio.Nursery) -> None:
 
 
 async def _follow_dormancy(agent: AgentParts) -> None:
-    """Keep the GIL's switch interval long while this node is dormant.
+    """Keep the GIL's switch interval long while this node is dormant (long idle).
 
-    Whenever it becomes dormant, also end the prompt processes of unloaded models and return freed memory.
+    Whenever it becomes dormant, also end the tokenizer processes of unloaded models and return freed memory.
     """
     this_node = agent.services.this_node
     watch, was_dormant = this_node.mesh.changes(), False
@@ -397,7 +397,7 @@ async def _leave(services: Services, mesh: Mesh, name: str, patience: trio.Cance
     try:
         with trio.move_on_after(LEAVE_SECONDS):
             await services.leave(f"node {name} left", patience)
-    finally:  # without this announcement, peers would wait until they declare this node dead
+    finally:  # always announce the departure, or peers would wait until they declare this node dead
         with trio.move_on_after(GOODBYE_SECONDS):
             await mesh.leave()
 

@@ -41,7 +41,7 @@ _Restore = Callable[[Path], Awaitable[None]]
 
 
 def set_aside(this_node: ThisNode) -> None:
-    """Move the state out of the home if it is another mesh's. Call this before any service reads the home. Blocks."""
+    """Archive the saved state if this laptop was last in another mesh. Call it before services read it. Blocks."""
     home, mesh_ids = this_node.settings.home, this_node.mesh_ids()
     if (last := last_mesh_id(home)) in ("", *mesh_ids) or not mesh_ids[0]:
         return
@@ -61,7 +61,7 @@ def set_aside(this_node: ThisNode) -> None:
         rank_parts=(),
     )
     with suppress(OSError):
-        make_private_directory(directory)  # even an empty directory makes `follow_mesh_ids` reveal the prefix cache
+        make_private_directory(directory)  # needed even if empty, to unhide that mesh's KV blocks on a return
     for path in filter(Path.exists, (*(home / name for name in _FILES), *staying)):
         try:
             _move(path, directory / path.relative_to(home))
@@ -71,7 +71,7 @@ def set_aside(this_node: ThisNode) -> None:
 
 
 def take_back(this_node: ThisNode) -> None:
-    """Move this mesh's set-aside state back into the home directory, and store the mesh's id there. Blocks.
+    """Move this mesh's archived state back into the home directory, and store the mesh's id there. Blocks.
 
     Tombstones are restored later, by `follow_mesh_ids`.
     """
@@ -82,13 +82,13 @@ def take_back(this_node: ThisNode) -> None:
         with suppress(OSError):
             for path in [each for each in directory.rglob("*") if each.is_file() and each.name not in _TOMBSTONES]:
                 if not (target := home / path.relative_to(directory)).exists():
-                    # The cache rules are copied, not moved. The set-aside file later shows which cache clears happened
-                    # while the KV cache blocks were hidden.
+                    # Copy the prefix cache's rules instead of moving them. Comparing with the archived file later shows
+                    # which cache clears happened while this mesh's KV blocks were hidden.
                     (_copy if path.name == privacy.FILE_NAME else _move)(path, target)
 
 
 async def follow_mesh_ids(this_node: ThisNode, restorers: Sequence[_Restore]) -> None:
-    """Restore the state that was set aside under any id that turns out to be this mesh's, until cancelled.
+    """Restore the state archived under any mesh id that turns out to be one of the current mesh's, until cancelled.
 
     Each of `restorers` is called with that state's directory. They restore what other members cannot supply.
     """

@@ -159,7 +159,7 @@ class AgentNetwork:
         """Maintains the mesh's join codes and members. None if the mesh is open."""
         if setup.join_code:
             roster = setup.membership.roster
-            if roster is None:  # earlier releases stored no roster, so build it from the address book
+            if roster is None:  # earlier releases stored no member list, so build it from the known peers' addresses
                 known = AddressBook(settings.home / ADDRESS_BOOK).entries()
                 roster = Roster(setup.join_code).with_members(map(RosterEntry, known))
             self.roster = RosterKeeper(self.transport, self.keyring, settings.home, roster)

@@ -51,10 +51,10 @@ REMOVAL_SECONDS = 15.0
 The mesh key is rotated in that time.
 """
 _COPIES_SECONDS = FREE_SECONDS - 15.0
-"""Time limit for a removed node to hand over its copies of detached requests. Deleting them gets the other 15 s."""
+"""Time limit for a removed node to hand over stored responses and batches. It leaves 15 s for deleting them."""
 LOOK_SECONDS = 1.0
 GOSSIP_SECONDS = 0.5
-"""Delay after a resume, so that gossip reaches all nodes. It is twice the time that a card takes to spread."""
+"""Delay after a pause ends, so that gossip reaches all nodes. It is twice the time that a card takes to spread."""
 
 
 class Pausing:
@@ -72,7 +72,7 @@ class Pausing:
         self.until = 0.0
         """The end of the pause, in Unix time. Time for which the laptop is suspended counts as part of the pause."""
         self._deadline = self._removal_deadline = -math.inf
-        """End times of the pause and of a removal. They are monotonic, so system time changes have no effect."""
+        """When the pause and any removal from the mesh end, on the monotonic clock, which time changes leave alone."""
         self._is_free = self._is_announced = False
         self._changes = ChangeSignal()
         with suppress(OSError, ValueError):
@@ -100,7 +100,7 @@ class Pausing:
         await trio.sleep(GOSSIP_SECONDS)  # let the next request's planner learn that this node is back
 
     async def ask_to_hand_over(self, node: NodeId) -> int | None:
-        """Ask a node that is about to be removed to hand over its layers and copies, and wait.
+        """Ask a node that is about to be removed to hand over its layers and stored requests, and wait.
 
         Returns the number of files and batches that only it has, or None if it did not report that. If the hand-over
         fails, a failover follows.
@@ -136,7 +136,7 @@ class Pausing:
             return with_it > 0 and (not without or bool(takes_files and has_only_copy))
 
         for model_id in sorted(stored) if own else ():
-            with suppress(MeshinferError):  # skip a model whose holders do not reply
+            with suppress(MeshinferError):  # skip a model if no node that stores it replies
                 if await node.in_thread(partial(needs_it, (await node.model_cards.get(model_id)).card)):
                     found.append(model_id)
         return found
@@ -162,9 +162,9 @@ class Pausing:
         watch = self._node.mesh.changes()
         while self._announce() != is_paused:
             now = trio.current_time()
-            wall_deadline = now + (self.until - time.time())  # the only deadline that outlasts a restart
+            wall_deadline = now + (self.until - time.time())  # only the wall-clock end of a pause outlasts a restart
             ends = [each for each in (self._deadline, self._removal_deadline, wall_deadline) if each > now]
-            poll = nullcontext() if is_paused else move_on_at_tick(LOOK_SECONDS)  # the wall clock may end the pause
+            poll = nullcontext() if is_paused else move_on_at_tick(LOOK_SECONDS)  # poll for jumps of the wall clock
             with poll, trio.move_on_at(min(ends, default=math.inf)):
                 await (watch.changed() if self._node.own_card().main_node_id else self._changes.wait())
 

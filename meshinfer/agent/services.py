@@ -85,7 +85,7 @@ class Services(NamedTuple):
         make_saved_chats_private(this_node.settings.home)
         set_aside(this_node)
         detached = ReplicatedRequests(this_node, removed_keys)
-        # The storage reads the id of the home's previous mesh, so create it before `take_back` stores the current id.
+        # Create the batch storage first: it reads the previous mesh's id from disk, which `take_back` overwrites.
         batches = ReplicatedRequests(this_node, removed_keys, topic="batches", storage=DiskCopyStorage(this_node))
         take_back(this_node)
         seats = SeatService(this_node)
@@ -135,12 +135,11 @@ class Services(NamedTuple):
         """Whether this node has work that must not slow down: a request, a load, a transfer or a speed probe."""
         process, seats, own = self.this_node.transfer_process, self.seats, self.this_node.own_card()
         transfers = bool(own.transfers or (process and process.is_running))
-        loads = seats.loads_standby or any(each.state == "loading" for each in own.seats)  # includes preloading
+        loads = seats.loads_standby or any(each.state == "loading" for each in own.seats)  # counts preloading too
         return self.is_working() or transfers or loads or seats.runners.probe_gate.is_measuring
 
     async def leave(self, reason: str, patience: trio.CancelScope | None = None) -> None:
-        """Leave gracefully: refuse new work, hand seats over, wait for running responses, then free the remaining
-        seats.
+        """Leave gracefully: refuse new work, hand seats over, wait for running responses, then free the other seats.
 
         The wait covers the responses to this node's own clients, and the responses on seats that no other node could
         take over. It also lets the nodes that took over layers fetch the prefix cache for them. Cancelling `patience`
@@ -192,7 +191,7 @@ class Services(NamedTuple):
             for instance in self.this_node.instances():
                 if self.this_node.node_id in instance.placement.node_ids and instance.state != "broken":
                     handing_over.start_soon(hand_over, instance)
-        async with trio.open_nursery() as draining:  # in parallel, to be done within the agent's limit of 45 s
+        async with trio.open_nursery() as draining:  # in parallel, to finish within the 45 s shutdown limit
             draining.start_soon(self.seats.drain, kept, drain_seconds)
             for task in beside:
                 draining.start_soon(task)
@@ -248,7 +247,7 @@ def _neighbours(own: NodeId, placement: Placement) -> list[NodeId]:
 
 
 def _stalling_nodes(this_node: ThisNode) -> set[NodeId]:
-    """Nodes whose absence is blamed on a stalling link. Live members may count, as each reconnection revives them."""
+    """Nodes whose connections open and then hang. Some count as alive, because each reconnection revives them."""
     warns = this_node.own_card().warning_topic == WarningTopic.STALLED_LINK
     return {each.node_id for each in this_node.mesh.members() if each.stalls or (warns and each.state == "alive")}
 

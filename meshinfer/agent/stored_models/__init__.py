@@ -1,1 +1,1 @@
-"""Changes to stored models that also affect running ones: deletions, changed sources, and two models with one id."""
+"""Changes to stored models that also affect running ones: deletions, updated imports, and conflicts of ids."""

@@ -53,9 +53,9 @@ RETRY_SECONDS = 5.0
 _QUIET_SECONDS = 2.0
 """How long a model counts as busy after its last step. A running response has no session while its KV cache grows."""
 _CANCEL_SECONDS = 1.0
-"""How long a delete request waits for a running transfer of backup layers to see the tombstone and stop."""
+"""How long a delete request waits for a background copy of the model's layers to notice the deletion and stop."""
 _RECENT_MS = 24 * 3600 * 1000
-"""How long a deletion blocks the copying of backup layers. A model that still runs afterwards counts as kept."""
+"""How long a deleted model's layers are not copied to backup nodes. If it still runs after that, it counts as kept."""
 _ANNOUNCE_SECONDS = 3.0
 _POLL_SECONDS = 0.1
 
@@ -89,7 +89,7 @@ class ModelDeletions:
                     tried_at[each] = trio.current_time()
                     await self._apply(*each)
             was_loaded, loaded = loaded, {each.placement.model_id for each in self._node.instances()}
-            # A node fetches the tokenizer of a loaded model again, even after it has applied the model's tombstone.
+            # When a deleted model unloads, remove its tokenizer again: the node may have refetched it while it ran.
             for model_id in filter(self.is_being_deleted, was_loaded - loaded):
                 await trio.to_thread.run_sync(deletion.delete_texts, self._home, model_id)
             with trio.move_on_after(RETRY_SECONDS if pending else math.inf):
@@ -148,7 +148,7 @@ class ModelDeletions:
         for instance in node.instances():
             auto = instance.placement.auto_draft
             if auto and auto.model_id == model_id and auto.seat_in(instance.placement).node_id in self._nodes_here():
-                with suppress(MeshinferError):  # the instance has changed meanwhile
+                with suppress(MeshinferError):  # fails if the instance was placed again or deleted meanwhile
                     await self._drop_draft(instance)
                     with trio.move_on_after(_ANNOUNCE_SECONDS):
                         watch = node.mesh.changes()
@@ -255,7 +255,7 @@ class ModelDeletions:
         deadline = trio.current_time() + wait_seconds
         with trio.move_on_after(min(wait_seconds, _CANCEL_SECONDS)):
             await wait_until(lambda: not self._transfers.has(model_id), _POLL_SECONDS)
-        # Check this before the disk. A fetch that ends between the two checks would otherwise escape both.
+        # Check for running fetches before checking the disk, or a fetch that ends in between would escape both.
         is_arriving = self._transfers.has(model_id) or any(map(_is_loading, self._instances(model_id)))
         if await trio.to_thread.run_sync(deletion.has_automatic_copy, self._store, model_id, is_deleted):
             with trio.move_on_at(deadline):

@@ -53,12 +53,12 @@ _CHECKS_PER_POLL = 3
 Each request also checks its own model.
 """
 FRESH_SECONDS = 0.5
-"""How long another node's check of a model's source stays valid.
+"""How long to trust another node's check that an imported model still matches its source, such as Ollama's store.
 
 Raising it saves round trips, but lets an old version serve for longer.
 """
 REPLY_SECONDS = 0.5
-"""Timeout for asking a node to check a model's source. An unresponsive node delays a request by at most this long."""
+"""Timeout for asking a node whether an imported model's source has changed. It bounds the delay of a request."""
 RETRY_SECONDS = 60.0
 """Delay before retrying a failed update of an imported model. It doubles with each failure.
 
@@ -75,7 +75,7 @@ class _Failure:
     refusal: str
     retry_at: float
     repeats: int
-    """The number of earlier failures in a row with this source."""
+    """The number of earlier consecutive failures to import this version of the model."""
 
 
 def _has_arrived(checked: SourceChecked, announced_ms: int) -> bool:
@@ -118,7 +118,7 @@ class FollowedModels:
         self._node.transport.serve(CHECK_SOURCE, self._on_request)
 
     async def run(self) -> None:
-        """Poll the sources and run the updates, until cancelled."""
+        """Poll the imported models' sources in other programs' stores, and apply any changes, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._add_recipes)
             nursery.start_soon(self._secure_own_models)
@@ -134,10 +134,7 @@ class FollowedModels:
                         nursery.start_soon(self._update, *change)
 
     async def _add_recipes(self) -> None:
-        """Re-import the models that earlier releases took from Ollama without their templates.
-
-        They keep serving meanwhile.
-        """
+        """Re-import the models that earlier releases took from Ollama without templates. They serve meanwhile."""
         if self._node.own_card().main_node_id:
             return
         root, extras = self._store.root, self._node.model_cards.mesh_extras
@@ -218,7 +215,7 @@ class FollowedModels:
         return encode(await self._check(decode(ModelInfoRequest, payload).model_id))
 
     async def _check(self, model_id: ModelId) -> SourceChecked:
-        """Compare a stored model with its source, and start its update if they differ."""
+        """Compare an imported model with its source in another program's store, and start an update if they differ."""
 
         def read() -> tuple[Manifest, FollowedSource | None] | None:
             held = readable_manifest(self._store, model_id)

@@ -66,7 +66,7 @@ class Namesakes:
         self._registry.compare_found = self._compare
 
     async def run(self) -> None:
-        """Resolve id conflicts until cancelled.
+        """Rename local models whose id conflicts with a different model on another node, until cancelled.
 
         Returns at once on an additional GPU's node, which has no store of its own.
         """
