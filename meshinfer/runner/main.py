@@ -108,7 +108,7 @@ def main() -> None:
         spare_the_gpu()
     match given.command:
         case "seat":
-            from meshinfer.runner.seat_process import be_seat  # noqa: PLC0415 - the pipeline doubles a short job's start-up
+            from meshinfer.runner.seat_process import be_seat  # noqa: PLC0415 - would double other commands' start-up
 
             exit_on_thread_resource_error()
             be_seat(parent_socket(given.fd))
@@ -309,7 +309,7 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
         from meshinfer.engine.llama.machine import speed  # noqa: PLC0415 - needs the extra
 
         measure = partial(speed.measure, device_id=device)
-    # Wait for the CPU load to drop, because a newly started agent is also starting its spare runner.
+    # Wait for the CPU load to drop before measuring: a newly started agent is also pre-starting a runner process.
     wait_for_calm(seconds)
     if device == CPU_DEVICE:
         _tune_threads()
@@ -317,8 +317,8 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     with watching_others() as shares:
         measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
     peak, usual = probe_loads(shares, usable_cores())
-    # Record how much load from other programs the measured speeds include. That is none if a single thread was timed by
-    # its CPU time.
+    # Record how much load from other programs has slowed the measurement. A single thread that is timed by its CPU time
+    # is unaffected by that load.
     included = 0.0 if thread_count() == 1 and cpu_timer() is time.process_time else usual
     measured = tuple(replace(each, peak_load=peak, included_load=included) for each in measured)
     return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, *disk_rates)).decode()

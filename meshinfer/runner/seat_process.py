@@ -132,7 +132,7 @@ class _AgentMessages:
         elif self._channels is not None:
             match message:
                 case SlowHeartbeats():
-                    pass  # `AgentConnection` handles it
+                    pass  # never arrives here: `AgentConnection` changes the heartbeat interval itself
                 case FilesStored():
                     self._files_stored.set()
                 case ExpectChannel():
@@ -173,7 +173,7 @@ def _work(
     if seat.end == load.placement.layer_count and were_used(Path(load.model_path), time.time()):
         grammars.start()
     while True:
-        # Tensor groups get no NaN watch: all-reduce hides which rank produced a NaN.
+        # Do not check activations for NaNs under tensor parallelism: all-reduce hides which rank produced a NaN.
         loop = SeatLoop(load, stage, mailbox, progress, agent.send, grammars, watch=watch if seat.ranks == 1 else None)
         # Attach the disk cache only after constructing the loop, whose limits can change llama.cpp's KV format.
         _use_disk(stage, load)
