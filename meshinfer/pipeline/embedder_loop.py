@@ -71,7 +71,7 @@ class EmbedderLoop:
         """The channels to origins, by certificate fingerprint."""
 
     def run(self, load: LoadSeat) -> Rebind:
-        """Serve one epoch, until the agent rebinds the runner.
+        """Serve embedding batches until the agent assigns this runner to a new epoch, and return that `Rebind`.
 
         Raises:
             OutOfMemory: the model has to be placed again.

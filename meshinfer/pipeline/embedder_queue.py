@@ -25,7 +25,7 @@ LEAST_STEP_TOKENS = 128
 """Minimum token budget of a step. A shorter step takes nearly as long, because it still reads all weights."""
 MOST_STEP_TOKENS = 16_384
 SHARE_BESIDE_CHATS = 0.1
-"""Share of compute time that one client's embedding flow may use while a chat runs. Raising it slows the chat."""
+"""Share of compute time that a client's embeddings may use while a chat runs on the node. Raising it slows the chat."""
 BURST_SECONDS = 2.0
 """Capacity of a client's token bucket, in seconds of compute.
 
@@ -62,7 +62,7 @@ class _Flow:
     batches: deque[QueuedBatch] = field(default_factory=deque[QueuedBatch])
     virtual_tokens: int = 0
     rested_at: float = -math.inf
-    """The time at which this flow's token bucket is full again."""
+    """The time at which this client's rate limit (a token bucket of compute seconds) is fully refilled."""
 
     @property
     def has_credit_at(self) -> float:
@@ -125,16 +125,16 @@ class EmbedderQueue:
         return parts
 
     def charge(self, parts: Sequence[StepPart], seconds: float, now: float) -> None:
-        """Charge a finished step's tokens and duration to its clients' flows, and adapt the step size."""
+        """Charge a finished step's tokens and duration to its clients, for fair queueing, and adapt the step size."""
         tokens = sum(part.tokens for part in parts)
         for part in parts:
             flow = self._flows[_flow_key(part.batch)]
             flow.virtual_tokens = max(flow.virtual_tokens, self._virtual_now) + part.tokens
             flow.rested_at = max(flow.rested_at, now - seconds) + seconds * part.tokens / tokens / SHARE_BESIDE_CHATS
-            # A flow may overdraw its token bucket, and so be paused, only while a chat is running.
+            # A client can overdraw its rate limit, and is then paused, only while a chat is running on this node.
             pause = LONGEST_PAUSE_SECONDS if self.gives_way else 0.0
             flow.rested_at = min(flow.rested_at, now + BURST_SECONDS / SHARE_BESIDE_CHATS + pause)
-        # Adapt the step size only after a full or slow step, as a short one is a poor estimate.
+        # Adapt the step size only after a full or a slow step, because a small step underestimates the throughput.
         if tokens >= self.step_tokens or seconds > STEP_SECONDS:
             fitting = int(tokens * STEP_SECONDS / max(seconds, 1e-6))
             self.step_tokens = max(LEAST_STEP_TOKENS, min(fitting, 4 * self.step_tokens, MOST_STEP_TOKENS))

@@ -1,4 +1,4 @@
-"""Errors that end a pipeline, as the engine thread of a seat raises them."""
+"""The error with which a runner's engine thread reports that its pipeline cannot continue."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from meshinfer.wire.messages import ChannelRole
 
 
 class PipelineBroken(PeerLost):
-    """A neighbour or the channel to it is lost: no session of this instance can continue."""
+    """Another seat of this instance, or the channel to that seat, is lost, so no session can continue."""
 
     def __init__(self, role: ChannelRole, seat: int, reason: str, *, unanswered: bool = False) -> None:
         """`unanswered` means that the seat was dialled and did not respond at all."""

@@ -51,7 +51,7 @@ class Grammars(Protocol):
     """The interface through which the last stage applies grammars for structured output."""
 
     def use(self, origin: str, record: UseGrammar) -> None:
-        """Prepare a grammar; `GrammarPrepared` reports the result."""
+        """Start compiling a session's grammar in the background. A `GrammarPrepared` message reports the result."""
         ...
 
     def allowed(self, key: Key, index: int) -> bytes:
@@ -118,12 +118,12 @@ class GrammarProcess:
         self._numbers: dict[Key, int] = {}
         self._last_number = 0
         self._unsent: list[bytes] | None = None
-        """Messages queued while the process starts. None once it runs, or if it has not been needed yet."""
+        """Messages queued while the grammar process starts. None before it is started, and once it is ready."""
         self._connection: MessageSocket | None = None
         self._process: Child[bytes] | None = None
 
     def start(self) -> None:
-        """Start the process if it does not run."""
+        """Start the grammar process, unless it is already running or starting."""
         with self._changed:
             if self._connection is None and self._unsent is None:
                 self._unsent = []
@@ -188,7 +188,7 @@ class GrammarProcess:
         if connection is not None:
             try:
                 connection.send_bytes(data)
-            except OSError:  # the process has ended, which `_run` notices
+            except OSError:  # the grammar process has exited, which the reader thread handles
                 log.debug("the process for grammars takes nothing")
 
     # --- the reader thread ----------------------------------------------------------------------
@@ -197,7 +197,8 @@ class GrammarProcess:
         """Start the grammar process, and read its replies until it exits."""
         ended = "could not be started"
         try:
-            # The child stays in the runner's OS session, so that it uses the runner's CPU share.
+            # Keep the grammar process in the runner's POSIX session, so that the OS schedules it within the runner's
+            # CPU share.
             process, (end,) = start_child(self._command, sockets=1, start_new_session=False)
             self._process, ours = process, MessageSocket(end, MAX_RECORD_BYTES)
             ended = "has ended"
@@ -243,7 +244,7 @@ class GrammarProcess:
             self._report(report)
 
     def _end(self, error: MeshinferError) -> None:
-        """Fail all sessions after the process has ended. The next grammar starts another one."""
+        """Fail all sessions with a grammar, because the grammar process has exited. The next grammar restarts it."""
         with self._changed:
             self._connection = self._unsent = None
             lost = list(self._followed.values())

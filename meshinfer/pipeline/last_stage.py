@@ -36,7 +36,7 @@ from meshinfer.wire.records import (
 from meshinfer.wire.steps import SampledToken, SessionStart, StepAnswer, StepControl
 
 SendRecord = Callable[[str, RunnerRecord], bool]
-"""Sends a record to the origin with that fingerprint; False if the origin has no channel here."""
+"""Sends a record to the origin with this certificate fingerprint. Returns False if that origin is not connected."""
 
 _SCORED_AT_ONCE = 4
 """Number of prompt positions whose log-probabilities are computed in one call of the sampler.
@@ -88,7 +88,7 @@ class _Session:
 
 
 class LastStage:
-    """Samples all sessions of an instance, at its last stage."""
+    """Samples the next token of every session of an instance. It runs on the last stage."""
 
     def __init__(
         self,
@@ -107,7 +107,7 @@ class LastStage:
         self._sessions: dict[int, _Session] = {}
         """The sessions that have started and not yet ended, by number."""
         self.tokens = 0
-        """Tokens sampled since the start."""
+        """Total number of tokens that this stage has sampled, over all sessions."""
 
     @property
     def sessions(self) -> int:
@@ -118,7 +118,7 @@ class LastStage:
         return session.start if (session := self._sessions.get(number)) else None
 
     def head_proposed(self, number: int, tokens: tuple[int, ...]) -> None:
-        """Record draft tokens of the MTP head, for the statistics of a running session."""
+        """Remember the MTP head's draft tokens for a session, so that the statistics can attribute them to the head."""
         self._sessions[number].head_drafts = tokens
 
     def use_grammar(self, origin: str, record: UseGrammar) -> None:
@@ -178,8 +178,8 @@ class LastStage:
             if row.needs_history:
                 if position > len(row.seen):
                     raise ProtocolError(f"tokens from position {position}", expected=f"from {len(row.seen)} at most")
-                # Only this step's tokens are added. After a cache hit, the lookup step has already supplied the earlier
-                # tokens.
+                # Append only this step's tokens to the history for penalties. After a prefix cache hit, the cache
+                # lookup step has already added the earlier tokens.
                 row.see(position, with_placeholders(ids[:count], row.start.images, position))
         if control.scored_ids and not rows[0].failure:
             try:
@@ -203,8 +203,8 @@ class LastStage:
             self._send(session.start.origin, SessionFailed(session.start.session_id, code, what))
         self._sessions.clear()
         if self._grammars is not None:
-            # This also drops the grammars of sessions that are not open yet. Their origins learn from the first stage,
-            # or from gossip, that the instance has stopped.
+            # `clear` also drops the grammars of sessions that are not open yet. Their origins learn from the first
+            # stage, or from gossip, that the instance has stopped.
             self._grammars.clear()
 
     def _score(self, start: SessionStart, control: StepControl, logits: Array) -> None:
@@ -220,7 +220,8 @@ class LastStage:
             masks = ((1 << token).to_bytes(token // 8 + 1, "little") for token in control.scored_ids[part])
             inputs = [SampleInput(sampling, 0, allowed=mask) for mask in masks]
             samples += self._sampler.sample(logits[part], inputs, self._vocab_size)
-        # The sampler returns another token only if the logit of the allowed one is minus infinity.
+        # The mask allows only the prompt's actual token. If the sampler returned a different one, the actual token's
+        # logit was minus infinity.
         scores = tuple(
             ((sample.logprob or 0.0) if sample.token_id == token else LOWEST_LOGPROB, sample.top_logprobs)
             for sample, token in zip(samples, control.scored_ids, strict=True)

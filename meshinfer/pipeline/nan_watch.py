@@ -26,7 +26,7 @@ class NanWatch:
     is_gpu: bool
     counters: RunnerCounters
     _has_received_nan: bool = False
-    """Whether an input contained NaN. Checks then stop, because the KV cache carries it into later steps."""
+    """Whether an earlier stage has sent NaN. If so, checking stops, because the NaN stays in this stage's KV cache."""
 
     def check(self, outputs: Iterable[Tensor], inputs: Callable[[], Iterable[Tensor]] = tuple) -> None:
         """Raises EngineFault if a GPU has computed NaN or +inf from finite inputs."""

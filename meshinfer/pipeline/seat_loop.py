@@ -78,13 +78,13 @@ from meshinfer.wire.steps import DiskRestore, StepAnswer, StepControl
 log = logging.getLogger(__name__)
 
 IDLE_SECONDS = 0.5
-"""Longest wait for a message while idle, and so the interval between updates of the counters."""
+"""How long an idle runner waits for a message before it updates its heartbeat counters again."""
 WRITER_POLL_SECONDS = 0.02
 """Polling interval of an idle runner while blocks of ended sessions are being written to disk."""
 MAIL_PER_TURN = 64
 """Maximum number of messages handled between two steps, so that a flood of requests cannot delay running sessions."""
 REFRESH_SECONDS = 0.2
-"""Minimum interval between full updates of the counters.
+"""Minimum interval between updates of the memory counters in heartbeats.
 
 Counting the caches' bytes takes about 0.1 ms for 30 layers.
 """
@@ -107,7 +107,7 @@ class SeatStopped(Exception):
 
 
 class _Rebound(Exception):
-    """Unwinds the stack when a `Rebind` arrives."""
+    """Raised to leave the main loop when the agent assigns this runner to a new epoch (`Rebind`)."""
 
     def __init__(self, message: Rebind) -> None:
         self.message = message
@@ -153,9 +153,9 @@ class SeatLoop:
         stages, own = load.placement.stages, load.seat_index
         index, last = load.placement.stage_of(own), len(stages) - 1
         self._is_alone = len(load.placement.seats) == 1
-        """Whether this is the only seat."""
+        """Whether this seat is the whole instance, with no other stages or tensor ranks."""
         self._leads = own == stages[index][0]
-        """Whether this seat sends the results of its stage. The other ranks of its tensor group do not."""
+        """Whether this seat sends its stage's output onward. In a tensor group, only the first rank does."""
         self._other_ranks = [other for other in stages[index] if other != own]
         self._following = stages[index + 1] if self._leads and index < last else ()
         """The seats of the next stage."""
@@ -179,11 +179,11 @@ class SeatLoop:
         self._origin_channels: dict[str, Channel] = {}
         """Open channels to origins, by the fingerprint of their certificates."""
         self._held: list[tuple[Channel, RunnerRecord]] | None = None
-        """Records for origins, held back until the step's reply has been sent, because the first stage waits for that reply."""
+        """Tokens and other records for origins, held back so that the step's reply to the first stage is sent first."""
         self._step = 0
         """Number of the last step that arrived."""
         self._early: list[Frame] = []
-        """Steps that arrived before all channels were open."""
+        """Steps that arrived before this seat had opened all its channels. They run once the channels are open."""
         self._broken = ""
         """Why this instance cannot continue; empty while it can."""
         self._refreshed_at = 0.0
@@ -197,7 +197,7 @@ class SeatLoop:
         return self._scheduler
 
     def run(self) -> Rebind:
-        """Serve the seat until the agent rebinds the loaded layers to a seat of another epoch."""
+        """Run the main loop until the agent assigns the loaded layers to a new epoch, and return that `Rebind`."""
         if self._neighbours.is_complete:
             self._linked()
         elif self._load.is_standby:
@@ -209,11 +209,12 @@ class SeatLoop:
         except _Rebound as rebound:
             self._drop_sessions(f"the instance goes on as epoch {rebound.message.epoch}")
             self._neighbours.close_engine_channel("its epoch is over")
-            # While this caches the sessions, the channels' writer threads send the failure records to the origins.
+            # Move the sessions' KV caches to the prefix cache. Meanwhile, other threads send `SessionFailed` to the
+            # origins.
             self._stage.keep_sessions()
             self._neighbours.close_channels("its epoch is over")
             for origin in self._origin_channels.values():
-                # Closes only after the queued `SessionFailed` records have been sent.
+                # `finish` closes the channel only after its queued `SessionFailed` records have been sent.
                 origin.finish("its epoch is over")
             return rebound.message
 
@@ -231,7 +232,7 @@ class SeatLoop:
         except PipelineBroken as error:
             self._break(error)
         except ProtocolError as error:
-            # This error comes from this seat's own step, because `_receive` handles invalid frames from peers.
+            # `_receive` handles invalid frames from peers, so a ProtocolError here comes from this seat's own step.
             self._break(PipelineBroken("activations", self._load.seat_index, f"its own step failed: {error}"))
             # Some session's state is inconsistent. Drop all, so that resumed sessions prefill from the start.
             self._stage.clear()
@@ -249,7 +250,7 @@ class SeatLoop:
     # --- incoming messages ----------------------------------------------------------------------
 
     def _wait(self, timeout_seconds: float) -> bool:
-        """Handle one message. False if none came."""
+        """Wait up to `timeout_seconds` for one message, and handle it. Returns False if none arrived."""
         mail = self._next_mail(timeout_seconds)
         if mail is not None:
             self._handle(mail)
@@ -259,7 +260,7 @@ class SeatLoop:
         mail = self._mailbox.take(0)
         if mail is None and timeout_seconds:
             if not self._is_alone:
-                self._stage.build_ahead()  # use the idle time while the other stages compute
+                self._stage.build_ahead()  # prepare the next decode step while the other stages compute
             mail = self._mailbox.take(timeout_seconds)
         return mail
 
@@ -293,7 +294,7 @@ class SeatLoop:
                 self._prefills.close()
                 raise SeatStopped
             case GiveWay():
-                pass  # only embedders are throttled in favour of chats
+                pass  # `GiveWay` throttles only embedding models, so a language model ignores it
 
     def _start(self, channel: Channel) -> None:
         def deliver(frame: Frame) -> None:
@@ -313,7 +314,7 @@ class SeatLoop:
             channel.end(f"seat {self._load.seat_index} does not need this channel")
             return
         if channel.role == "sums":
-            pass  # not started, because `RankExchange` uses the socket directly
+            pass  # an all-reduce channel needs no threads: `RankExchange` uses its socket directly
         elif channel.role == "activations" and not channel.dialled:
             channel.start(self._stage.max_payload_bytes, deliver, on_end, on_arrival)
         else:
@@ -410,7 +411,7 @@ class SeatLoop:
     # --- steps ----------------------------------------------------------------------------------
 
     def _run_step(self, step: int, control: StepControl, tokens: Array | None) -> None:
-        """Run a step of this seat's own scheduler."""
+        """On the first seat, run a step that the local scheduler has issued, and send it to the other seats."""
         # Update the session counts for heartbeats first, because in a tensor group the step may block on a stopped
         # rank.
         self._count_sessions()
@@ -451,7 +452,7 @@ class SeatLoop:
             pass
         elif self._last_stage is None:
             activations = self._stage.to_tensors(outputs, self._load.placement.activations)
-            # Check only unpadded batches, because padding may be NaN.
+            # Check for NaN only if the batch has no padding, because padded positions may legitimately be NaN.
             if self._watch and len({count for _, _, count in control.rows}) == 1:
                 self._watch.check(activations, lambda: self._stage.to_tensors(carried))
             frame = Frame(FrameKind.STEP, self._load.epoch, step, encoded, (*token_tensor, *activations))
@@ -530,7 +531,7 @@ class SeatLoop:
             self._scheduler.origin_lost(channel)
 
     def _break(self, error: PipelineBroken) -> None:
-        """End every session: the instance cannot continue."""
+        """Handle a broken pipeline: notify the agent, fail all sessions, close the channels, and keep the KV caches."""
         if self._broken:
             return
         self._broken = str(error)
@@ -557,7 +558,7 @@ class SeatLoop:
         self._refreshed_at = 0.0
 
     def _refresh(self) -> None:
-        """Update the session counts, and the other counters at most once every REFRESH_SECONDS."""
+        """Update the heartbeat's session counts now, and its memory counters at most once every REFRESH_SECONDS."""
         self._count_sessions()
         now = self._now()
         if now - self._refreshed_at < REFRESH_SECONDS:

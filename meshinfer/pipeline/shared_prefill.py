@@ -50,7 +50,7 @@ class _Prompt:
     names: BlockNames
     outline: PromptOutline
     disk: DiskCache
-    """The store, with the layers that this runner computes for the prompt."""
+    """The node's disk cache, restricted to the layers that this runner computes for the prompt."""
     queue: BlockQueue
     cleared_at: float
     chunks: deque[PrefillChunk]
@@ -60,7 +60,7 @@ class _Prompt:
 
 
 class PrefillWorker:
-    """Serves shared prefills on the engine thread, for one epoch."""
+    """Computes this runner's layers of a prompt that several nodes prefill together. It runs on the engine thread."""
 
     def __init__(self, load: LoadSeat, stage: PipelineStage, counters: RunnerCounters, watch: NanWatch | None) -> None:
         self._load, self._stage, self._counters, self._watch = load, stage, counters, watch
@@ -117,7 +117,7 @@ class PrefillWorker:
         prompt.queue.wait(DISK_SECONDS)
 
     def work(self, scheduler: Scheduler | None) -> bool:
-        """Handle the shared prefill's next record. Returns False if the scheduler should run instead."""
+        """Do the shared prefill's next job: a cache lookup, a restore or a chunk. False if the scheduler should run."""
         if (prompt := self._prompt) is None:
             return False
         session_tokens = sum(each.claim().tokens + 1 for each in scheduler.sessions) if scheduler else 0

@@ -56,22 +56,16 @@ class PipelineStage(EngineStage):
         self.recomputed_tokens = 0
         """Total number of tokens that this stage has recomputed to resume sessions."""
         self.disk: DiskCache | None = None
-        """The prefix cache on disk.
-
-        None if the node has no store, or if the engine cannot export this model's KV cache.
-        """
+        """The prefix cache on disk. None if the node has none, or if the engine cannot export this model's KV cache."""
         self.writer: BlockWriter | None = None
         """Writes KV cache blocks to the disk cache. None without a disk cache."""
         self.reader: BlockReader | None = None
         """Reads KV cache blocks from the disk cache. None without a disk cache."""
         self.image_features: dict[bytes, Features] = {}
-        """Image features, keyed by image digest.
-
-        On the first stage, `forward` reads the features of its step's images here.
-        """
+        """The vision encoder's outputs, by image digest. On the first stage, `forward` reads its step's images here."""
         self.feature_cache = FeatureCache(self.image_features)
         self.token_seconds = 0.0
-        """Measured time to prefill a token; 0: unknown."""
+        """This stage's measured prefill time per token, or 0 if unknown."""
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self._stage_index, self._stage_count = 0, 1
         self._sessions = SessionTable[Any](max_rows, context_tokens)
@@ -80,11 +74,11 @@ class PipelineStage(EngineStage):
         self._can_log = self.leads and ReplayLog.can_log(self.outputs)
         self._knows_cache_sizes = False
         self._unrecorded: tuple[StepControl, Array, Any] | None = None
-        """The latest step as (control, token ids, outputs), until `record` adds it to the sessions' traces."""
+        """The latest step as (control, token ids, outputs), until `record` adds it to the sessions' tokens and logs."""
 
     @property
     def sessions(self) -> SessionTable[Any]:
-        """The running sessions and the prefix cache, after the latest step."""
+        """The table of running sessions and prefix cache entries, first updated with the latest step."""
         self.record()
         return self._sessions
 
@@ -109,7 +103,7 @@ class PipelineStage(EngineStage):
         return trace.images if trace else ()
 
     def use_disk(self, disk: DiskCache) -> None:
-        """Keep the prefix cache on disk too, from the next step on."""
+        """Enable the prefix cache on disk: from the next step on, KV blocks are written to `disk` and read from it."""
         queue = BlockQueue(disk)
         self.disk, self.writer, self.reader = disk, BlockWriter(self, disk, queue), BlockReader(self, disk, queue)
 
@@ -157,7 +151,7 @@ class PipelineStage(EngineStage):
         raise BadInput(f"this engine has no channel {kind!r}", do="load the model without --channel")
 
     def keep_sessions(self) -> None:
-        """The epoch is over: move the KV caches of running sessions to the prefix cache."""
+        """Move the running sessions' KV caches to the prefix cache, so that they can resume in the next epoch."""
         caches = self.detach_all(self.sessions.positions())
         traces = {number: trace for number in caches if (trace := self.sessions.running(number))}
         for number, trace in traces.items():
@@ -223,7 +217,7 @@ class PipelineStage(EngineStage):
         return self._compute(control, tokens, carried)
 
     def recall(self, control: StepControl, tokens: Array) -> Kept:
-        """Give the step's session its longest cache hit in memory, or an empty KV cache. Report what is on disk.
+        """Look a session up in the prefix cache: attach its longest hit in memory, and report what is on disk.
 
         Args:
             control: the cache lookup step.
@@ -296,7 +290,7 @@ class PipelineStage(EngineStage):
         return self.from_tensors(trace.log.tensors(position, position + count))
 
     def record(self) -> None:
-        """Add the latest step to its sessions' traces. Callers may defer this until the step's results are sent."""
+        """Add the latest step's tokens and activations to each session's `Trace`. Call it after sending the results."""
         if self._unrecorded:
             latest, self._unrecorded = self._unrecorded, None
             self._update_traces(*latest)
@@ -323,7 +317,7 @@ class PipelineStage(EngineStage):
     # --- the lookup -----------------------------------------------------------------------------
 
     def _attach_from_memory(self, number: int, trace: Trace, tokens: list[int]) -> None:
-        """Attach the longest cache hit common to all tensor ranks."""
+        """Give the session the longest prefix cache hit in memory that all tensor ranks have, or an empty KV cache."""
         kept = self.sessions.recall(tokens, trace.salt)
         usable = kept.usable_length(tokens) if kept else 0
         while kept and (allowed := hit_end(trace.images, usable)) < usable:
@@ -346,7 +340,7 @@ class PipelineStage(EngineStage):
         trace.lowest = cache.lowest
 
     def _set_aside(self, number: int, trace: Trace) -> None:
-        """Move the KV cache from a session's cache hit back to the prefix cache. The session keeps its snapshots."""
+        """Undo a session's cache hit by returning its KV cache to the prefix cache. The session keeps its snapshots."""
         control = StepControl((CacheOperation("free", trace.batch),), ended=(number,))
         for cache in self.detach(control, self.sessions.positions(), [number] if trace.tokens else []).values():
             self.sessions.keep_one(replace(trace, tokens=list(trace.tokens), snapshots=dict(trace.snapshots)), cache)
@@ -385,11 +379,12 @@ class PipelineStage(EngineStage):
             self._count_cache_sizes()
         self._take_snapshot(number, trace)
         trace.promised = trace.promises_snapshots = False
-        # Evict before `promised` pins the replay log, because a pinned log must fit in memory.
+        # Evict now, before `promised` protects the replay log from eviction, so that the protected log fits in memory.
         self.sessions.evict_to_fit()
         trace.promised = bool(trace.tokens) and trace.log is not None
         start = trace.log.start if trace.log else 0
-        # A tensor rank offers no earlier snapshots: each rank evicts independently, so the others may lack them.
+        # In a tensor group, report no snapshots before the cache hit's end: each rank evicts on its own, so other ranks
+        # may lack them.
         earlier = () if self.is_rank else tuple(position for position in trace.snapshots if position < trace.lowest)
         trace.promises_snapshots = bool(earlier)
         stored = self._stored(trace.lookup, trace.images) if trace.lookup else None
@@ -463,7 +458,7 @@ class PipelineStage(EngineStage):
             if trace is None:
                 continue
             if not control.parts:
-                trace.promised = False  # the session has joined a micro-batch, so its log will not be replayed
+                trace.promised = False  # the session has finished resuming, so its replay log may be evicted
             if not control.samples and (control.parts or trace.computed_before):
                 self.recomputed_tokens += count
             if self._can_log and (position == 0 or trace.log is None):
@@ -480,7 +475,7 @@ class PipelineStage(EngineStage):
         self._sessions.evict_to_fit()
 
     def _count_cache_sizes(self) -> None:
-        """Set the bytes per token and per session in the session table."""
+        """Compute the KV cache size per token, per session and for snapshots, which eviction depends on."""
         sessions = self._sessions
         chunk_tokens = self._max_tokens // min(PROMPTS_AT_ONCE, sessions.max_sessions)
         sessions.token_bytes = sessions.fixed_bytes = sessions.snapshot_bytes = 0
@@ -499,7 +494,7 @@ class PipelineStage(EngineStage):
     # --- input from another seat ----------------------------------------------------------------
 
     def accept(self, control: StepControl, tensors: Sequence[Tensor]) -> tuple[Array | None, Sequence[Array]]:
-        """Convert the tensors of a step from the previous stage to token ids and carried arrays.
+        """Validate the tensors that the previous stage sent, and convert them to token ids and input activations.
 
         Raises:
             ProtocolError: they do not match the step, the vocabulary or this stage.

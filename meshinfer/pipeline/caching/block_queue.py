@@ -16,11 +16,11 @@ from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.prefix_cache.blocks import BlockName, BlockSecret
 
 QUEUE_BYTES = 64 * 2**20
-"""Byte limit of the write queue, applied separately to blocks with and without a state snapshot.
+"""Byte limit of the disk write queue, applied separately to KV blocks with and without a state snapshot.
 
-Separate limits keep either kind from displacing the other. The last block may exceed the limit. This size holds a
-512-token chunk of an 8B model. A higher limit uses more memory while the disk is slow, and no lease reserves that
-memory.
+Separate limits keep either kind from displacing the other. The newest block may exceed the limit. This size holds the
+KV cache of 512 tokens of an 8B model. A higher limit uses more memory while the disk is slow, and the planner reserves
+no memory for this queue.
 """
 _MOST_JOBS = 4096
 """Limit on queued jobs, so that small jobs cannot pile up without bound if the disk hangs."""
@@ -34,7 +34,7 @@ class _Job:
 
 
 class BlockQueue:
-    """Applies changes to a block store in the background.
+    """Writes, touches and deletes KV cache blocks in the node's store, on a background thread.
 
     Changes to an in-memory store are applied synchronously, because the simulations that use it have no threads.
     """
@@ -56,7 +56,7 @@ class BlockQueue:
         return self._size_bytes[with_state] < QUEUE_BYTES and len(self._jobs) < _MOST_JOBS
 
     def has(self, name: BlockName) -> bool:
-        """Whether the block is queued or stored."""
+        """Whether this KV cache block is already on disk or queued for writing."""
         return name in self._names or self._disk.store.has(self._disk.kind, name, self._disk.layers)
 
     def put(

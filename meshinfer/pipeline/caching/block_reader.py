@@ -34,12 +34,12 @@ _FADING = 0.9
 
 @dataclass(slots=True)
 class DiskLookup:
-    """The state of one session's disk lookup, from its cache lookup step until it joins a micro-batch."""
+    """One session's progress in restoring its KV cache from disk. It exists until the session's first compute step."""
 
     tokens: list[int]
-    """All tokens with which the session starts."""
+    """The session's input tokens, whose prefixes are looked up on disk."""
     most: int
-    """The highest position that may be restored from disk. An unusable block lowers it."""
+    """The longest prefix, in tokens, that may be restored from disk. A damaged or missing block lowers it."""
     is_read: bool = False
     """Whether the stage has read the session's blocks but has not reported the result yet."""
     salt: str = ""
@@ -53,16 +53,16 @@ class BlockReader:
         self._read_bytes = self._read_seconds = 0.0
 
     def positions(self, tokens: Sequence[int], most: int, salt: str = "") -> list[int]:
-        """The positions up to `most` that can be restored from disk, in ascending order.
+        """The prefix lengths, up to `most`, whose KV cache can be restored from disk, in ascending order.
 
-        For a model that needs no snapshots, only the highest position is returned, because truncating its KV cache
-        gives any lower position.
+        If the model needs no state snapshots, only the longest is returned: truncating that KV cache gives any shorter
+        one.
         """
         ends = self._ends(BlockNames(tokens, salt))
         if self._stage.needs_snapshots:
             return [end for end in ends if end <= most]
-        # A block that extends past `most` is usable only if `most` merely excludes the session's last token. Any lower
-        # `most` was set because that block could not be read.
+        # Normally `most` only excludes the session's last token, and a block that extends past it can be truncated. A
+        # lower `most` means that reading this block has already failed, so do not offer it again.
         usable = [min(end, most) for end in ends if end <= most or most == len(tokens) - 1]
         return usable[-1:] if most else []
 
@@ -116,8 +116,8 @@ class BlockReader:
         try:
             cache = self._stage.import_blocks(blocks())
         except (MeshinferError, MemoryError) as error:
-            # Handle the error unless `blocks` caused it by stopping early, in which case `lookup.most` is already
-            # lower.
+            # If `blocks()` stopped early, it has already lowered `lookup.most`, and this error is only a consequence.
+            # Otherwise the engine failed to import the blocks.
             if lookup.most >= position:
                 log.warning("blocks up to position %d cannot be restored: %s", end, error)
                 lookup.most = 0

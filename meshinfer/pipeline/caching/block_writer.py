@@ -60,16 +60,16 @@ The delay outlasts most of a coding agent's tool calls, because the agent's next
 obsolete.
 """
 _MOST_ENDED = 64
-"""Limit on ended sessions that wait to be stored, because each holds a list of its tokens."""
+"""Maximum number of ended sessions whose KV cache still waits to be written. Each holds its token list in memory."""
 _TEMPLATE_TAIL_TOKENS = 8
-"""An extra partial block is stored that ends this many tokens before the end of the prompt.
+"""An extra partial KV block is written to disk, which ends this many tokens before the end of the prompt.
 
 It still matches if the next turn's chat template renders the end of the prompt differently, for example without an
 empty `<think>` block.
 """
 
 _LONG_PREFIX_TOKENS = 4096
-"""For a prefix longer than this, one transaction finds all blocks already on disk, instead of one query per block."""
+"""Above this prefix length, one index transaction finds all KV blocks already on disk, instead of one per block."""
 
 _Export = Callable[[BlockName], Sequence[bytes | memoryview] | None]
 
@@ -81,7 +81,7 @@ class _Progress:
     session_id: str
     names: BlockNames
     cleared_at: float
-    """The store's `cleared_at` when the session began. If the store is cleared again, the session stops writing."""
+    """When the disk cache was last cleared, as of the session's start. A later clear stops the session's writes."""
     written: int = 0
     """The token position up to which all full blocks are stored or queued."""
     prompt_tokens: int = 0
@@ -90,7 +90,7 @@ class _Progress:
     states: list[BlockName] = field(default_factory=list[BlockName])
     """The blocks with a state snapshot that have been queued for this session."""
     planned: set[int] = field(default_factory=set[int])
-    """The positions of the session's planned snapshots that were not skipped."""
+    """The token positions of the session's planned state snapshots that the first stage allowed to be written."""
     is_refused: bool = False
     """Whether the store has refused one of the session's blocks. The queue's thread may set this."""
     retry_at: float = 0.0
@@ -119,9 +119,9 @@ class BlockWriter:
         self._stage, self._disk, self._queue = stage, disk, queue
         self._running: dict[int, _Progress] = {}
         self._ended: deque[_Progress] = deque(maxlen=_MOST_ENDED)
-        """Ended sessions, each retained until all its blocks are stored."""
+        """The write progress of ended sessions. A session stays here until all its KV blocks are on disk."""
         self._postponed: _Progress | None = None
-        """The latest ended session, if some of its snapshots were not written. Its `ends` holds their positions."""
+        """The latest ended session, if writing its state snapshots was postponed. Its `ends` lists their positions."""
 
     @property
     def is_writing(self) -> bool:
@@ -129,7 +129,7 @@ class BlockWriter:
 
     @property
     def has_ended(self) -> bool:
-        """Whether some ended session may not be stored yet."""
+        """Whether the KV cache of some ended session may still have to be written to disk."""
         return bool(self._ended or self._postponed)
 
     @property
@@ -140,7 +140,7 @@ class BlockWriter:
     # --- running sessions -----------------------------------------------------------------------
 
     def before_forward(self, control: StepControl) -> None:
-        """Save requested state snapshots before a speculative step, because afterwards they would include draft tokens."""
+        """Save a requested state snapshot before a speculative step runs, while the state has no draft tokens yet."""
         if control.saves_states and control.has_draft_tokens:
             self._write_row(control, *control.rows[0], most_blocks=1)
 
@@ -171,7 +171,7 @@ class BlockWriter:
             cleared_at = self._disk.store.cleared_at(self._disk.kind.model_id)
             names = BlockNames(trace.tokens, trace.salt)
             progress = self._running[number] = _Progress(trace.session_id, names, cleared_at)
-        # A cache hit replaces the token list, so the progress starts again.
+        # A prefix cache hit gives the trace a new token list. In that case, no block counts as written yet.
         unchanged = trace.written if progress.names.tokens is trace.tokens else 0
         progress.names.tokens = trace.tokens
         progress.names.cut(unchanged)
@@ -180,7 +180,7 @@ class BlockWriter:
         return progress
 
     def _write_row(self, control: StepControl, number: int, position: int, count: int, most_blocks: int) -> bool:
-        """Queue one session's new full blocks, and its state if due. Returns whether anything was copied."""
+        """Queue a session's new full KV blocks, and its state snapshot if due. Returns whether any was copied."""
         trace = self._stage.sessions.running(number)
         if trace is None or not trace.stores_cache:
             return False
@@ -202,7 +202,8 @@ class BlockWriter:
         export = partial(self._export, number, length)
         copied = self._write_full(progress, export, verified, most_blocks)
         if saves_state:
-            # Hash the session id: this label is stored and sent to peers, and the id gives access to the response.
+            # Label a rolling snapshot with a hash of the session id, not the id itself, because the label is stored and
+            # sent to peers.
             self._write_end(progress, export, length, "" if is_planned else digest_hex(trace.session_id.encode()))
         return saves_state or copied > 0
 
@@ -217,7 +218,7 @@ class BlockWriter:
     ) -> None:
         """Queue the final blocks of sessions that have stopped running.
 
-        `caches` holds their usable KV caches, which may be evicted right after this call.
+        `caches` holds the sessions' usable KV caches, which may be evicted right after this call.
         """
         for number, trace in traces.items():
             if not trace.stores_cache:
@@ -238,7 +239,7 @@ class BlockWriter:
         else:
             end = progress.drafts.start if progress.drafts and length == progress.drafts.stop else length
             earlier = [progress.prompt_tokens - _TEMPLATE_TAIL_TOKENS]
-        progress.names.tokens = trace.tokens[:end]  # copied, because the next session modifies the trace's list
+        progress.names.tokens = trace.tokens[:end]  # a copy, because a later cache hit reuses and modifies the list
         last = [] if is_skipped else [end]
         progress.ends = [*last, *(position for position in earlier if 0 < position < end)]
         progress.missing_ends, progress.retry_at = list(progress.ends), 0.0
@@ -262,7 +263,7 @@ class BlockWriter:
             self._postponed = None
 
     def catch_up(self, now: float) -> bool:
-        """Use idle time to copy a missing block of an ended session.
+        """While the runner is idle, queue one KV block of an ended session that is not on disk yet.
 
         Returns False if there is none or the queue is full.
         """
@@ -293,7 +294,7 @@ class BlockWriter:
         return False
 
     def _write_ended(self) -> bool:
-        """Continue writing the latest ended session that lacks blocks.
+        """Queue the next unwritten KV block of the most recently ended session that still has some.
 
         Returns False if there is none or the queue is full.
         """
@@ -371,7 +372,7 @@ class BlockWriter:
         return copied
 
     def _write_end(self, progress: _Progress, export: _Export, end: int, series: str = "") -> bool:
-        """Write the final block that makes position `end` restorable. Returns whether it is stored or queued."""
+        """Queue the last KV block needed to restore the first `end` tokens. Returns whether it is stored or queued."""
         # Wait until the preceding blocks are written, because a full store refuses a block whose predecessor is
         # missing.
         if progress.written < block_start(end):

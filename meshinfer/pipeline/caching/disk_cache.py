@@ -1,4 +1,4 @@
-"""A stage's part of its node's prefix cache on disk. Every payload is encrypted and decrypted here."""
+"""Reads and writes one stage's KV blocks in the node's prefix cache on disk, and encrypts and decrypts them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The prefix cache: tracks a stage's sessions, and keeps their KV caches for the next turn of a chat, or after a
-repair.
+"""The prefix cache in memory: it keeps sessions' KV caches for a chat's next turn, or to resume after a failover.
 
     started ──▶ running ──ended, or the pipeline broke──▶ kept ──memory is needed──▶ dropped
                    ▲                                       │
@@ -55,19 +54,22 @@ from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import SessionStart
 
 HOLD_SECONDS = 3.0
-"""Slots are reserved for interrupted sessions this long after the repair: origins wait up to a second before they retry,
-and then have to connect. If a client has disconnected, a new request may wait this long for its slot."""
+"""How long after a failover the slots of interrupted sessions stay reserved.
+
+Their origins wait up to a second before they retry, and then have to connect. If such a session's client has
+disconnected, a new request may wait this long for the slot.
+"""
 
 _LEAST_EVICTED_PART = 4
 """Eviction truncates a cache entry by at least 1/4, because each truncation copies the remainder."""
 
 _LAST_SNAPSHOTS = 2
-"""Eviction drops an entry's snapshots down to this many (prompt end and system prompt) before truncating it."""
+"""Eviction leaves a cache entry this many snapshots (after the prompt and the system prompt), and then truncates it."""
 
 _LOG_ENDS_PART = 8
-"""For models with snapshots, 1/8 of the prefix cache's memory is protected for the newest outputs in replay logs.
+"""For models with state snapshots, 1/8 of the prefix cache's memory is kept for the newest logged activations.
 
-Without those outputs, a failover must recompute from the latest snapshot.
+Without these activations to replay, a failover must recompute from the latest snapshot.
 """
 
 
@@ -84,9 +86,9 @@ class Trace:
     tokens: list[int] = field(default_factory=list[int])
     """The tokens whose keys and values are in the session's KV cache."""
     log: ReplayLog | None = None
-    """This stage's outputs for `tokens`, or for a suffix of them. None on the last stage, or if the log was dropped."""
+    """This stage's output activations for `tokens` or a suffix of them. None on the last stage, or after eviction."""
     promised: bool = False
-    """Whether the log was reported to the first stage as replayable.
+    """Whether this stage has told the first stage that it can resend the session's logged activations (`log`).
 
     The log is then protected from eviction until the session joins the batch.
     """
@@ -96,13 +98,13 @@ class Trace:
     All sessions in one batch are padded to the longest.
     """
     wanted_snapshots: Sequence[int] = ()
-    """The positions at which the session takes snapshots, the most valuable first."""
+    """The token positions at which the session takes state snapshots, the most likely to be reused first."""
     snapshots: dict[int, Snapshot] = field(default_factory=dict[int, Snapshot])
-    """The session's snapshots by position, the most valuable first."""
+    """The session's state snapshots by token position, the most likely to be reused first."""
     promises_snapshots: bool = False
-    """Whether the snapshots were reported to the first stage as restorable.
+    """Whether this stage has told the first stage that it can resume the session from its state snapshots.
 
-    They are then protected from eviction until the session's first compute step.
+    The snapshots are then protected from eviction until the session's first compute step.
     """
     stores_cache: bool = False
     """Whether the session's KV cache may be written to disk."""
@@ -113,9 +115,9 @@ class Trace:
     lowest: int = 0
     """The shortest length to which the session's KV cache could be truncated at its cache lookup."""
     lookup: DiskLookup | None = None
-    """The state of the session's lookup in the disk cache, until its first compute step.
+    """The session's progress in restoring its KV cache from disk.
 
-    None if it cannot use the disk.
+    None after its first compute step, or if it may not use the disk cache.
     """
     images: Sequence[PromptImage] = ()
     salt: str = ""
@@ -143,7 +145,7 @@ class KeptCaches(Generic[_Cache]):
     is_interrupted: bool = False
     """Whether the session was interrupted before its end, so that its origin may be about to reopen it."""
     snapshots: dict[int, Snapshot] = field(default_factory=dict[int, Snapshot])
-    """The entry's snapshots by position, the most valuable first."""
+    """The cache entry's state snapshots by token position, the most likely to be reused first."""
     salt: str = ""
 
     @property
@@ -162,7 +164,7 @@ class KeptCaches(Generic[_Cache]):
         return max(_up_to(self.snapshots, length), default=0)
 
     def shorten(self, length: int) -> None:
-        """Roll the entry back to a `reachable` length, and free the rest."""
+        """Shorten this cache entry to `length` tokens and free the rest. `length` must be a result of `reachable`."""
         if length in self.snapshots:
             self.snapshots[length].restore(self.caches)
         self.caches.shorten(length)
@@ -173,7 +175,7 @@ class KeptCaches(Generic[_Cache]):
             self.log.cut(length)
 
     def absorb(self, other: KeptCaches[_Cache]) -> None:
-        """Adopt the snapshots of `other`, an entry for a prefix of these tokens, up to MOST_SNAPSHOTS."""
+        """Take over the state snapshots of `other`, a cache entry for a prefix of this one, up to MOST_SNAPSHOTS."""
         for position, snapshot in other.snapshots.items():
             if len(self.snapshots) < MOST_SNAPSHOTS:
                 self.snapshots.setdefault(position, snapshot)
@@ -193,7 +195,7 @@ def _snapshot_bytes(owners: Iterable[Trace | KeptCaches[_Cache]]) -> int:
 
 
 def _shorten_logs(logs: Sequence[ReplayLog], size_bytes: int, spared: int = 0) -> int:
-    """Drop the beginnings of logs to free `size_bytes`, but not the last `spared` bytes of each. Returns the freed bytes."""
+    """Free `size_bytes` from the start of replay logs, keeping the last `spared` bytes of each. Returns bytes freed."""
     freed = 0
     for log in logs:
         if freed < size_bytes:
@@ -221,23 +223,24 @@ class SessionTable(Generic[_Cache]):
         self.fixed_bytes = 0
         """Size of the caches of one session that do not grow with its length: sliding windows, recurrent states."""
         self.snapshot_bytes = 0
-        """Memory reserved for snapshots. They may also use memory that the running sessions leave free."""
+        """Memory reserved for state snapshots. Snapshots may also use any KV cache memory that is free."""
         self.bytes_beside_pool: int | None = None
-        """Memory for data outside a preallocated KV pool, on top of `snapshot_bytes`.
+        """Memory budget for replay logs, and for cache entries moved out of the engine's preallocated KV pool.
 
-        None if the pool is not preallocated.
+        It is in addition to `snapshot_bytes`. None if the engine preallocates no pool.
         """
         self.has_large_logs = False
-        """Whether to shorten replay logs before evicting entries.
+        """Whether eviction shortens replay logs (logged activations) before it evicts prefix cache entries.
 
-        Set for models with snapshots, whose KV caches grow so slowly that the logs may be larger.
+        True for models with recurrent states or sliding windows, whose KV caches grow so slowly that logs may be
+        larger.
         """
         self._running: dict[int, Trace] = {}
         """The running sessions, by session number."""
         self._kept: list[KeptCaches[_Cache]] = []
         """The entries of the prefix cache, least recently used first."""
         self._held_until = math.inf
-        """When slots are no longer reserved for interrupted sessions; infinite while the pipeline is broken."""
+        """The time at which the slots reserved for interrupted sessions are released. Infinite during a failover."""
 
     @property
     def kept(self) -> int:
@@ -245,11 +248,10 @@ class SessionTable(Generic[_Cache]):
 
     @property
     def entries(self) -> Sequence[KeptCaches[_Cache]]:
-        """The entries of the prefix cache."""
         return tuple(self._kept)
 
     def entries_with(self, salt: str) -> list[KeptCaches[_Cache]]:
-        """The entries that a session with this salt may use."""
+        """The prefix cache entries that a session with this cache salt may reuse."""
         return [kept for kept in self._kept if kept.salt == salt]
 
     @property
@@ -307,7 +309,7 @@ class SessionTable(Generic[_Cache]):
             )
 
     def end(self, numbers: Sequence[int]) -> dict[int, Trace]:
-        """End sessions. Returns those that were running."""
+        """Remove these sessions from the table. Returns the trace of each one that was running."""
         return {number: self._running.pop(number) for number in numbers if number in self._running}
 
     # --- prefix cache ---------------------------------------------------------------------------
@@ -346,7 +348,7 @@ class SessionTable(Generic[_Cache]):
         self._running.clear()
 
     def count_down(self, now: float) -> None:
-        """Reserve slots for interrupted sessions for another HOLD_SECONDS. Called once the pipeline is complete."""
+        """Keep the slots of interrupted sessions reserved for HOLD_SECONDS more. Called once all stages connect."""
         self._held_until = now + HOLD_SECONDS
 
     def lapse(self, now: float) -> None:
@@ -366,7 +368,7 @@ class SessionTable(Generic[_Cache]):
         return max((shared_length(kept.tokens, ids) for kept in self.entries_with(salt)), default=0)
 
     def snapshot_positions(self, tokens: Sequence[int], salt: str) -> tuple[int, ...]:
-        """The snapshots that a session with these tokens could inherit, the most valuable first."""
+        """The positions of the cached state snapshots that a session with these tokens could reuse, the best first."""
         ids = list(tokens)
         kept = self.find(ids, salt)
         return tuple(_up_to(kept.snapshots, kept.usable_length(ids))) if kept else ()
@@ -380,7 +382,7 @@ class SessionTable(Generic[_Cache]):
         return best if best and best.usable_length(tokens) else None
 
     def recall(self, tokens: list[int], salt: str) -> KeptCaches[_Cache] | None:
-        """Get the best entry for a session to modify. A fully matching entry is removed; a longer one is copied."""
+        """Take the entry with the longest cache hit for a session. An entry that is longer than the hit is copied."""
         if (best := self.find(tokens, salt)) is None:
             return None
         best.is_interrupted = False
@@ -392,7 +394,7 @@ class SessionTable(Generic[_Cache]):
         return best
 
     def make_room(self, size_bytes: int) -> bool:
-        """Evict until `size_bytes` of the reserved memory are free. Returns False if the sessions leave too little."""
+        """Evict until `size_bytes` of KV cache memory are free. Returns False if running sessions leave too little."""
         free_slots, free_tokens = self._free()
         needed = size_bytes + sum(kept.size_bytes for kept in self._kept if kept.is_interrupted)
         if needed > free_tokens * self.token_bytes + free_slots * self.fixed_bytes:
@@ -420,7 +422,7 @@ class SessionTable(Generic[_Cache]):
         self._kept[:] = [kept for kept in self._kept if kept.caches is not caches]
 
     def forget_all(self) -> None:
-        """Empty the prefix cache. The sessions that run now add nothing to it."""
+        """Empty the prefix cache. Running sessions continue, but their KV caches are not cached when they end."""
         self._kept.clear()
         for trace in self._running.values():
             trace.is_cleared = True
@@ -440,9 +442,9 @@ class SessionTable(Generic[_Cache]):
         return self.max_sessions - taken, max(0, self.pool_tokens - used_tokens)
 
     def evict_to_fit(self, growing: int = 0, step_tokens: int = 0, further_bytes: int = 0) -> None:
-        """Evict entries and logs until they leave enough memory for the running sessions.
+        """Evict prefix cache entries and replay logs until the running sessions have enough memory.
 
-        Logs reported as replayable stay.
+        A replay log is not evicted while the first stage relies on it to resume a session (`Trace.promised`).
 
         Args:
             growing: id of the batched KV cache on which the next step runs.
@@ -501,7 +503,7 @@ class SessionTable(Generic[_Cache]):
                 excess -= length
 
     def _evict_snapshots(self, size_bytes: int, spared: int = 0) -> int:
-        """Drop snapshots to free `size_bytes`, but not the first `spared` of each session. Returns the freed bytes."""
+        """Drop state snapshots to free `size_bytes`, keeping each session's `spared` best. Returns the freed bytes."""
         if size_bytes <= 0:
             return 0
         owners = [*self._kept, *self._running.values()]

@@ -1,4 +1,4 @@
-"""Keeps a stage's outputs for one session, to send them again to a replaced stage after a repair.
+"""Logs a stage's output activations for one session, to resend them if the next stage is replaced in a failover.
 
 The log needs hidden size × bytes per element for each token. That is about as much as two layers' KV cache in a model
 with grouped-query attention.
@@ -37,14 +37,14 @@ class ReplayLog:
         return sum(len(data) for data in self._data)
 
     def cut(self, length: int) -> None:
-        """Truncate to `length` tokens."""
+        """Drop the logged activations from token position `length` on."""
         self.length = min(self.length, length)
         self.start = min(self.start, length)
         for data, spec in zip(self._data, self._specs, strict=False):
             del data[(self.length - self.start) * spec.size_bytes :]
 
     def keep_end(self, most_bytes: int) -> None:
-        """Drop the first outputs, so that at most `most_bytes` are left."""
+        """Drop the oldest logged activations, so that at most `most_bytes` are left."""
         token_bytes = sum(spec.size_bytes for spec in self._specs)
         dropped = self.length - self.start - max(0, most_bytes) // max(1, token_bytes)
         if dropped <= 0:
@@ -59,7 +59,7 @@ class ReplayLog:
         return other
 
     def append(self, rows: StepTensors, row: int, count: int) -> None:
-        """Append the first `count` tokens of `row`."""
+        """Log the activations of the first `count` tokens in batch row `row` of a step's output."""
         self._specs = rows.token_specs
         for log, data, spec in zip(self._data, rows.data, rows.token_specs, strict=True):
             size = spec.size_bytes

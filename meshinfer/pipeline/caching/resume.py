@@ -1,6 +1,6 @@
 """Plans how a session continues from the stages' cached data, so that only what is missing is computed.
 
-Pure. `pipeline.scheduling.scheduler` carries the plan out.
+Pure. `pipeline.scheduling.scheduler` executes the plan.
 
 Each stage reports up to which position its caches are valid and whether it can replay the outputs that it sent to the
 next stage. A stage that lacks some positions needs the outputs of the stage before it. That stage replays them; if it
@@ -48,7 +48,7 @@ _UNKNOWN_TOKEN_SECONDS = 1e-3
 
 @dataclass(frozen=True, slots=True)
 class ResumeStep:
-    """One step that resumes a session: its tokens `[start, end)` and what each stage does with them."""
+    """One step in resuming a session: its tokens `[start, end)`, and whether each stage computes, replays or skips."""
 
     start: int
     end: int
@@ -59,11 +59,11 @@ class ResumeStep:
 
 @dataclass(frozen=True, slots=True)
 class ResumePlan:
-    """All steps that resume one session."""
+    """The steps that bring one session's KV cache to the same length on all stages."""
 
     steps: tuple[ResumeStep, ...]
     position: int
-    """Tokens that every stage holds after these steps."""
+    """The number of tokens in every stage's KV cache once all `steps` have run."""
 
 
 def plan_resuming(
@@ -146,7 +146,7 @@ def _compute_seconds(stage: Kept, tokens: int) -> float:
 
 
 def _without_last(stage: Kept, tokens: int) -> Kept:
-    """Adjust a stage's report to exclude the session's last token, if its KV cache can be truncated that far.
+    """Reduce a stage's reported cache hit to exclude the session's last token, if its KV cache can be truncated.
 
     The last token is normally computed after the session has joined the batch.
     """
@@ -154,7 +154,7 @@ def _without_last(stage: Kept, tokens: int) -> Kept:
 
 
 def _for_logits(last: Kept, tokens: int) -> int:
-    """First position that the last stage computes, so that it gives the logits of the last token."""
+    """The token position from which the last stage must compute to produce the logits of the session's last token."""
     return last.position if last.position < tokens else _back_to(last, tokens - 1)
 
 
@@ -166,7 +166,7 @@ def _back_to(stage: Kept, wanted: int) -> int:
 
 
 def _for_outputs(stage: Kept, wanted: int) -> int:
-    """First position that a stage computes, if the next one needs its outputs from `wanted` on."""
+    """The token position from which a stage must compute if the next stage needs its activations from `wanted` on."""
     if wanted >= stage.position or stage.replays or 0 < stage.replays_from <= wanted:
         return stage.position
     return _back_to(stage, wanted)
@@ -191,13 +191,13 @@ class ResumedSession:
     plan: ResumePlan | None = None
     """The steps that resume the session. None until all stages have reported what they have cached."""
     sent_steps: int = 0
-    """Steps of the plan that were sent."""
+    """The number of steps in `plan` that have been sent through the pipeline."""
     next_token: int | None = None
     """The token sampled by the plan's last step. None if that step does not sample, or until its result arrives."""
     sent_tokens: int = 0
     """Number of tokens already sent from the plan's current step, if that step is being sent in smaller chunks."""
     restore: DiskRestore | None = None
-    """The disk read that the stages must perform before planning. Cleared once it has been sent."""
+    """The order to read KV blocks from disk, which precedes the resume plan. None once it is sent to the stages."""
     images: Sequence[PromptImage] = ()
     _kept: Sequence[Kept] = ()
     _restores: int = 0
@@ -228,7 +228,7 @@ class ResumedSession:
 
     @property
     def next_step(self) -> ResumeStep | None:
-        """What is left of the plan's next step; None if there is none."""
+        """The unsent part of the next step in the resume plan. None if there is no plan yet, or all steps are sent."""
         if self.plan is None or self.sent_steps == len(self.plan.steps):
             return None
         step = self.plan.steps[self.sent_steps]
@@ -236,14 +236,11 @@ class ResumedSession:
 
     @property
     def computes_from(self) -> int | None:
-        """The token position at which the plan's next step begins, if the first stage computes that step. Else None."""
+        """The token position at which the next resume step begins. None unless the first stage computes that step."""
         return step.start if (step := self.next_step) and step.parts[0] == "compute" else None
 
     def take_step(self, most_tokens: int) -> ResumeStep:
-        """Return `next_step`, limited to `most_tokens` tokens, and mark it as sent.
-
-        A sampling step has only one token.
-        """
+        """Return the next step of the resume plan, cut to at most `most_tokens` tokens, and mark that part as sent."""
         step = self.next_step
         assert step is not None
         if step.start + most_tokens < step.end:

@@ -1,4 +1,4 @@
-"""Decides which snapshots the stages write to disk. Pure.
+"""Decides which state snapshots the stages write to disk. Pure.
 
 Snapshots of recurrent states and sliding windows are large, so writes are rate-limited by compute time: a snapshot's
 *price* in seconds is its size divided by `BYTES_PER_SECOND`. All sessions share that budget, and idle time adds nothing
@@ -46,13 +46,13 @@ def saved_position(control: StepControl, position: int, count: int) -> int:
 @dataclass(slots=True)
 class _Session:
     planned: Sequence[int]
-    """The planned snapshot positions, the most valuable first (`SessionStart.snapshots`)."""
+    """The token positions at which the session takes state snapshots, the best first (`SessionStart.snapshots`)."""
     saved_at: float
-    """The instance's busy time at the session's latest saved snapshot, or at the session's start."""
+    """When the session last wrote a snapshot, or else started, on a clock that runs only while sessions run."""
     kept_at: float
-    """The instance's busy time when this session's latest planned snapshot was saved.
+    """When the session last wrote a snapshot at a `planned` position, on a clock that runs only while sessions run.
 
-    Rolling snapshots do not update it, because they are soon replaced by later ones.
+    Periodic (rolling) snapshots do not update this time, because later ones soon replace them.
     """
     saved: int = 0
     """The position of the session's latest saved snapshot."""
@@ -70,7 +70,7 @@ class RollingSnapshots:
         """The running sessions whose KV cache may be written to disk, by number."""
         self._busy_seconds = self._marked_at = 0.0
         self._paid_at = 0.0
-        """The instance's busy time at which the write budget will have paid off all snapshots written so far."""
+        """When the rate limit will have covered all snapshots written so far, on the clock of `_busy_seconds`."""
 
     def mark(self, control: StepControl, sizes: Sequence[CacheSize], now: float) -> StepControl:
         """Mark in the step which sessions write a snapshot to disk, and which skip one.
@@ -85,7 +85,7 @@ class RollingSnapshots:
         sessions |= {each.number: _Session(each.snapshots, busy, busy) for each in control.started if each.stores_cache}
         rows = [row for row in control.rows if row[0] in sessions and not control.recalls]
         rolling: list[int] = []
-        # Sessions with the most unsaved work come first.
+        # Offer the write budget first to the sessions that have run longest since their last saved snapshot.
         for number, *row in sorted(rows, key=lambda row: sessions[row[0]].saved_at):
             session = sessions[number]
             end = session.position = saved_position(control, *row)
@@ -103,8 +103,8 @@ class RollingSnapshots:
     def _pay(self, session: _Session, sizes: Sequence[CacheSize], since: float | None) -> bool:
         """Charge a snapshot to the write budget if it is affordable. Returns whether it should be written.
 
-        The snapshot's price is its size divided by BYTES_PER_SECOND. The busy time elapsed since `since` must be at
-        least that long. If `since` is None, the budget may be overdrawn.
+        The snapshot's price in seconds is its size divided by BYTES_PER_SECOND. Sessions must have run for at least
+        that long since the time `since`. If `since` is None, the budget may be overdrawn instead.
         """
         end = session.position
         # Count the last KV block's tokens too, because that block is rewritten together with the state.

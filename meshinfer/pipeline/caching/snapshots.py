@@ -33,10 +33,7 @@ chat template.
 MOST_SNAPSHOTS = 8
 """Maximum number of snapshots per session. Each costs a copy of the states, and may split a prefill chunk."""
 MAIN_SNAPSHOTS = 3
-"""Number of a session's most valuable snapshots that are protected from early eviction.
-
-They are evicted only after the KV caches of older conversations.
-"""
+"""Number of each session's most valuable state snapshots that are evicted only after older conversations' caches."""
 LASTING_SNAPSHOTS = 2
 """Number of a session's most valuable snapshots that are written to disk even if the session was brief.
 
@@ -49,9 +46,9 @@ _TAIL_TOKENS = 16
 Only template tokens, such as `<think>` tags, can follow within so short a distance.
 """
 _GRID_TOKENS = 512
-"""Where no chat turn starts nearby, snapshots are placed at multiples of this, as prefill chunks end there anyway.
+"""Where no chat turn starts nearby, snapshots are taken at multiples of this many tokens, where chunks end anyway.
 
-It is also the smallest of the growing distances from the prompt's end within which a snapshot is placed.
+Snapshots for edited prompts lie at growing distances from the prompt's end. The first lies within this distance.
 """
 _GROWTH = 4
 """Ratio between successive snapshots' distances from the prompt's end.

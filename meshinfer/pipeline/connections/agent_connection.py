@@ -25,9 +25,10 @@ from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES, Agent
 HEARTBEAT_SECONDS = 0.25
 """Heartbeat interval. Raising it delays the detection of silent and hung runners (`seats.runner_progress`)."""
 SLOW_HEARTBEAT_SECONDS = 10.0
-"""Heartbeat interval while the agent is dormant.
+"""Heartbeat interval while the whole mesh is idle, when the agent checks its runners only rarely.
 
-Heartbeats continue so that their code is not paged out: the agent takes a runner for frozen if it is slow to resume them.
+Heartbeats never stop entirely, or the heartbeat code could be paged out. The runner would then be slow to resume them,
+and the agent would consider it frozen.
 """
 LAST_WORDS_SECONDS = 1.0
 """How long an exiting runner waits for its queued messages to be sent. It then exits even if they are unsent."""
@@ -39,7 +40,7 @@ The queue fills only if the agent has not read for minutes.
 
 
 class AgentConnection:
-    """The runner's side of the socket pair."""
+    """The runner's connection to its agent process."""
 
     def __init__(self, connection: socket.socket, progress: RunnerCounters) -> None:
         self._messages = MessageSocket(connection, MAX_MESSAGE_BYTES)
@@ -50,7 +51,7 @@ class AgentConnection:
         self._heartbeat_seconds = HEARTBEAT_SECONDS
 
     def start(self, handle: Callable[[AgentMessage], None]) -> None:
-        """Start both threads; `handle` is called on the reader thread with each message."""
+        """Start the reader and writer threads. The reader calls `handle` with each message from the agent."""
         threading.Thread(target=self._read, args=(handle,), name="agent reads", daemon=True).start()
         threading.Thread(target=self._write, name="agent writes", daemon=True).start()
 
@@ -63,7 +64,7 @@ class AgentConnection:
         self._sends_heartbeats = True
 
     def send(self, message: RunnerMessage) -> None:
-        """Queue `message`; never waits."""
+        """Queue `message` for the agent, without blocking."""
         # Drop the message if the outbox is full. The agent has then not read for minutes, and will notice when the
         # socket closes.
         with contextlib.suppress(queue.Full):

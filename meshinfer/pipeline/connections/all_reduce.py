@@ -45,7 +45,7 @@ it breaks groups in which one node is swapping memory.
 
 
 class RankExchange:
-    """Exchanges all-reduce parts with the other ranks. Only the engine thread uses it.
+    """Exchanges the partial results of an all-reduce with the other tensor ranks. Only the engine thread uses it.
 
     Args:
         epoch: the instance's epoch.
@@ -99,7 +99,7 @@ class RankExchange:
 
 
 class _PairExchange:
-    """The non-blocking transfer of one all-reduce's parts to and from one other rank."""
+    """Exchanges the partial results of one all-reduce with one other tensor rank, without blocking."""
 
     def __init__(self, channel: Channel, header: bytes, pieces: Sequence[bytes | memoryview], size: int) -> None:
         self.channel = channel
@@ -119,7 +119,7 @@ class _PairExchange:
         return reads | (WRITABLE if self._unsent else 0)
 
     def advance(self) -> bool:
-        """Send and receive what is possible now. Returns whether both are complete."""
+        """Send and receive as much as possible without blocking. Returns whether both directions are complete."""
         try:
             while self._unsent:
                 piece = self._unsent[0]

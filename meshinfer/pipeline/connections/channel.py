@@ -1,4 +1,4 @@
-"""One open channel of a runner: a reader thread, a writer thread, and a bounded outbox.
+"""A runner's TLS connection to another runner or an origin, with a reader thread, a writer thread and an outbox.
 
 The engine thread never waits for the network. `send` writes a small frame directly if the socket accepts it without
 blocking, which avoids waking the writer thread. Other frames go into the outbox. A full outbox means that the peer has
@@ -50,11 +50,11 @@ INCOMING: dict[tuple[ChannelRole, bool], tuple[FrameKind, ...]] = {
     ("samples", False): (FrameKind.ANSWER,),
     ("origin", False): (FrameKind.RECORD,),
 }
-"""Accepted frame kinds, by role and by whether this side dialled. Between seats only the dialling side sends."""
+"""The frame kinds that a channel accepts, by (role, whether this side dialled). Between seats, only diallers send."""
 
 
 class Channel:
-    """One open channel.
+    """An open TLS connection from this runner to another runner or to an origin.
 
     Args:
         role: purpose of the channel.
@@ -77,7 +77,7 @@ class Channel:
         """The unsent remainder of a frame that `send` wrote directly to the socket."""
         self._lock = threading.Lock()
         self._threads = 0
-        """Threads that may still use the socket; the last one closes it."""
+        """The number of threads that may still use the socket. The last thread to exit closes it."""
         self._end_reason = ""
         """Why the channel has ended; empty while it works."""
         self._finish_reason = ""

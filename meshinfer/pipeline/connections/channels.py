@@ -56,15 +56,15 @@ class Channels:
             log.warning("cannot accept the %s channel from seat %d: %s", message.role, message.from_seat, error)
 
     def take(self, connection: socket.socket) -> None:
-        """Handle a connection that arrived at the agent's port."""
+        """Accept an incoming connection that the agent received on its own port and passed to this runner."""
         self._listener.take(connection)
 
     def dial(self, message: DialChannel) -> None:
-        """Dial on a thread of its own; the result goes to the mailbox."""
+        """Connect to another seat on a new thread. The open channel, or the failure, is put in the mailbox."""
         threading.Thread(target=self._dial, args=(message, self._epoch), name="dial", daemon=True).start()
 
     def rebind(self, message: Rebind) -> None:
-        """Start the next epoch: channels that were expected or dialled before are dropped."""
+        """Switch to the instance's next epoch, and abandon all channels that are still being dialled or awaited."""
         self._listener.expect_nobody()
         with self._lock:
             self._epoch += 1

@@ -1,7 +1,7 @@
-"""The counters that a runner's heartbeats report. The engine thread writes them, the thread of the agent's connection sends them.
+"""The counters in a runner's heartbeats. The engine thread updates them, and another thread sends them to the agent.
 
-So a heartbeat proves progress: if the engine thread hangs, its counters stand still while `busy_seconds` grows. Each field
-is written by one thread, without a lock; a heartbeat may mix values that are a moment apart.
+The agent can therefore detect a hung engine thread: its counters stand still while `busy_seconds` grows. Each field is
+written by one thread, without a lock, so a heartbeat may mix values that are a moment apart.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ class RunnerCounters:
             self._busy_before_wait, self.busy_since = self.busy_seconds, None
 
     def go_on(self) -> None:
-        """Resume the busy timer after a `wait`."""
+        """Resume timing the current step, which was paused while the step waited for another node."""
         self.busy_since = self.clock() - self._busy_before_wait
 
     def be_idle(self) -> None:

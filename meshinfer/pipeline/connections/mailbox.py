@@ -39,7 +39,7 @@ The queue is bounded because one record may hold a whole prompt.
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A channel is open and not started yet; the engine thread starts it."""
+    """Reports a newly connected channel. The engine thread still has to start its reader and writer threads."""
 
     channel: Channel
 
@@ -59,7 +59,7 @@ class Broken:
     reason: str
     channel: Channel | None = None
     unanswered: bool = False
-    """Whether the seat was dialled and did not respond at all."""
+    """Whether the failure is a connection attempt that got no response at all."""
 
 
 Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | GiveWay | StopRunner | GrammarPrepared
@@ -78,7 +78,7 @@ class Mailbox:
         self._origins: deque[Mail] = deque()
 
     def news(self) -> list[Broken | Rebind]:
-        """Peek at the queued `Broken` and `Rebind` messages, which may invalidate the running step."""
+        """Peek at the queued reports of broken channels and of a new epoch. Either may abort the running step."""
         with self._changed:
             return [mail for mail in self._seats if isinstance(mail, Broken | Rebind)]
 

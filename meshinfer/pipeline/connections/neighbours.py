@@ -41,9 +41,9 @@ class Neighbours:
         """The channels that this seat needs, each as (role, other seat, whether this side dials)."""
         self._opened: dict[tuple[ChannelRole, int, bool], Channel] = {}
         self._group = sorted(key for key in self._needed if key[0] == "sums")
-        """Keys of the channels to the other tensor ranks, or to all other stages of a pipeline over MLX's ring."""
+        """The all-reduce channels in `_needed`: to the other tensor ranks, or to all stages if they use MLX's ring."""
         self._engine_channel: EngineChannel | None = None
-        """The engine's own transport that connects the group, or None if only TLS channels are used."""
+        """The engine's own transport between seats, such as MLX's ring. None if only TLS channels are used."""
         self._engine_hop: EngineHop | None = None
         """Carries steps between stages over the engine's transport. None if steps use the TLS channels."""
 
@@ -52,7 +52,7 @@ class Neighbours:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every needed channel has been opened; one may have broken since."""
+        """Whether this seat has opened all its channels to other seats. It stays True if a channel breaks later."""
         return len(self._opened) == len(self._needed)
 
     def add(self, channel: Channel) -> bool:
@@ -102,7 +102,7 @@ class Neighbours:
         return self._engine_hop.receive(frame)
 
     def end_of_epoch(self) -> Broken | Rebind | None:
-        """The first queued message that ends this epoch, and with it the current step. None if there is none."""
+        """The first queued report of a broken channel to a seat, or of a new epoch. Either aborts the current step."""
         for mail in self._mailbox.news():
             if isinstance(mail, Rebind):
                 return mail

@@ -14,7 +14,7 @@ from meshinfer.wire.steps import StepControl
 
 @dataclass(frozen=True, slots=True)
 class RunStep:
-    """Run this stage's layers and send the step on. Then call `Scheduler.sent`."""
+    """Action: run this stage's layers, forward the step to the next stage, and then call `Scheduler.sent`."""
 
     step: int
     control: StepControl
@@ -23,7 +23,7 @@ class RunStep:
 
 @dataclass(frozen=True, slots=True)
 class ProposeDraft:
-    """Get draft tokens from the draft source. `Scheduler.drafted` turns them into the step to run."""
+    """Action: get draft tokens from the draft model or MTP head, and pass them to `Scheduler.drafted`."""
 
     session: int
     record: OpenSession
@@ -32,7 +32,7 @@ class ProposeDraft:
 
 @dataclass(frozen=True, slots=True)
 class PrefillDraft:
-    """Let the draft source prefill a part of the session's text, while other stages compute. It has no result."""
+    """Action: let the draft model prefill or draft ahead while the other stages compute. No result is reported."""
 
     session: int
     token_ids: Sequence[int]
@@ -40,7 +40,7 @@ class PrefillDraft:
 
 @dataclass(frozen=True, slots=True)
 class EncodeImage:
-    """Run the vision encoder for a session. Then call `Scheduler.encoded`."""
+    """Action: run the vision encoder on a session's next image, and then call `Scheduler.encoded`."""
 
     session: int
     began_at: float
@@ -49,7 +49,7 @@ class EncodeImage:
 
 @dataclass(frozen=True, slots=True)
 class AwaitMessage:
-    """Handle the next message. If none arrives in time, call `Scheduler.timed_out`."""
+    """Action: wait up to `seconds` for a message and handle it. If none arrives, call `Scheduler.timed_out`."""
 
     seconds: float
     began_at: float

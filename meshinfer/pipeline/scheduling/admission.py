@@ -48,7 +48,7 @@ from meshinfer.wire.steps import MAX_STARTED, SessionStart, StepControl
 log = logging.getLogger(__name__)
 
 LONG_PROMPT_TOKENS = 512
-"""Minimum prompt length for a cache lookup when a newly replaced first stage has no cache hit itself.
+"""After a failover has replaced the first stage, prompts of this length get a cache lookup even if that stage misses.
 
 The later stages may still have the prompt cached. The lookup takes one pass through the pipeline, which is less than 1
 % of such a prompt's prefill.
@@ -60,7 +60,7 @@ The wait ends when that prefill is this many tokens past the prefix, because the
 stored by then.
 """
 _SAFE_SECONDS = 5.0
-"""How long a starved session runs before it can be preempted again. With one slot, a chat may wait this long."""
+"""How long a starved low-priority session is safe from preemption. With one slot, a chat may wait this long."""
 _YIELDED = "queue_full", "another session goes first"
 
 
@@ -86,7 +86,7 @@ class SessionAdmission:
         """The sessions that are resuming, prefilling or decoding, by number."""
         self._numbers = 0
         self._unsent_starts: list[SessionStart] = []
-        """Session starts that no step has carried to the other stages yet."""
+        """Newly admitted sessions that the other stages do not know yet. The next step announces them."""
         self._unsent_ends: list[int] = []
         """Numbers of ended sessions that no step has reported to the other stages yet."""
         self._unsent_forgotten: list[int] = []
@@ -132,9 +132,10 @@ class SessionAdmission:
         self.waiting.add(ScheduledSession(self._numbers, record, channel, has_begun, age, leaders=leaders))
 
     def _end_taken_over(self, new: OpenSession) -> None:
-        """End the previous origin's session, so that the new one finds its KV cache in the prefix cache.
+        """When another origin takes over a request, end the old session, so that the new one can reuse its KV cache.
 
-        A suspended origin's channel stays open for seconds after the mesh has noticed its loss.
+        The old session may still be running, because the channel to a suspended origin stays open for seconds after the
+        mesh has noticed the loss.
         """
 
         def is_replaced(old: ScheduledSession) -> bool:
@@ -202,8 +203,8 @@ class SessionAdmission:
         kept, waiting = self._stage.sessions, self.waiting.in_order(self.running.values())
         held_slots, held_tokens = kept.places_held(now), kept.tokens_held(now)
         displaced = self._displaced_by(waiting[0], now)
-        # Slots and KV pool tokens are reserved for interrupted sessions that have already produced output. If the first
-        # waiting session would preempt such a session anyway, ignore the reservation.
+        # After a failover, slots and KV pool tokens are reserved for interrupted sessions. Ignore that reservation if
+        # the first waiting session would preempt a resumed session anyway.
         if any(one.has_begun for one in displaced):
             held_slots = held_tokens = 0
         has_slot = len(self.running) + held_slots < self._max_running
@@ -218,7 +219,7 @@ class SessionAdmission:
         return None if index is None else waiting[index]
 
     def _displaced_by(self, first: ScheduledSession, now: float) -> set[ScheduledSession]:
-        """The waiting sessions that must not overtake `first`, because it would preempt them again."""
+        """The waiting sessions that must not be admitted before `first`, because `first` would then preempt them."""
         displaced = set[ScheduledSession]()
         for yields in (partial(_yields_to_begun, first), partial(_yields_to_urgent, first.record.priority, now)):
             if found := [one for one in self.waiting if yields(one) and one.starves_at > now]:
@@ -273,7 +274,7 @@ class SessionAdmission:
             self.running[number].phase = "decoding"
 
     def _cached_length(self, record: OpenSession) -> int:
-        """The longest cache hit of this stage, in memory or on disk."""
+        """The length, in tokens, of this stage's longest prefix cache hit for the session, in memory or on disk."""
         if not (record.shares_caches and record.reusable_ids):
             return 0
         tokens, reader = record.reusable_ids, self._stage.reader
@@ -290,7 +291,7 @@ class SessionAdmission:
         return tuple(dict.fromkeys(hit_end(record.images, position) for position in chosen))
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:
-        """Whether a prefix cache hit in memory extends far enough beyond `position` to be worth a cache lookup."""
+        """Whether the prefix cache in memory has a hit that ends at least LEAST_SHARED_TOKENS beyond `position`."""
         usable = self._stage.sessions.usable_length(record.reusable_ids, record.cache_salt)
         return usable >= position + LEAST_SHARED_TOKENS
 
@@ -306,7 +307,7 @@ class SessionAdmission:
     def make_room(self) -> bool:
         """Free KV pool space by reducing padding, or else by preempting the youngest session.
 
-        Returns False while that session has an unacknowledged sampling step.
+        Returns False if the preemption must wait, because a token of that session is still being sampled.
         """
         return self._batches.reduce_padding() or self._preempt(max(self.running.values(), key=_dispensability))
 
@@ -356,7 +357,8 @@ class SessionAdmission:
     def _preempt(self, session: ScheduledSession) -> bool:
         """Move a running session back to the queue.
 
-        Returns False while one of its tokens is being sampled, because its origin will receive that token.
+        Returns False, without preempting, while a token of the session is being sampled. The origin will receive that
+        token, so the requeued session must include it.
         """
         if any(pending.control.samples and session.number in pending.sessions for pending in self._pending):
             return False
@@ -393,7 +395,7 @@ class SessionAdmission:
         self.end([session.number for session in self.running.values() if matches(session)])
 
     def end(self, numbers: list[int], failed: Sequence[int] = ()) -> None:
-        """End running sessions. The caches of those that `failed` must not be used again."""
+        """End the running sessions `numbers`. The KV caches of the sessions in `failed` are discarded, not cached."""
         self._batches.remove(numbers)
         unannounced = {start.number for start in self._unsent_starts}
         self._unsent_starts = [start for start in self._unsent_starts if start.number not in numbers]

@@ -78,11 +78,11 @@ class _Prompt:
     position: int
     """Number of the prompt's tokens that are in the KV cache."""
     single: int
-    """Id of the prompt's unbatched KV cache, used until its first chunk runs. 0 if it has none."""
+    """Id of the prompt's own KV cache, before its first chunk merges that into a batched cache. 0 if it has none."""
     speculates: bool
     priority: int
     batch: int = 0
-    """Id of the prompt's batched KV cache, used from its first chunk on. 0 until then. A group shares one."""
+    """Id of the batched KV cache in which the prompt is prefilled, possibly with others. 0 before its first chunk."""
 
     @property
     def last(self) -> int:
@@ -92,7 +92,7 @@ class _Prompt:
 
 @dataclass(eq=False, slots=True)
 class _Row:
-    """A running sequence."""
+    """A sequence in the decode phase: one row of a micro-batch."""
 
     session: int
     position: int
@@ -159,26 +159,25 @@ class MicroBatches:
         self._rolls_back = rolls_back
         self.lookup_budget = LookupBudget()
         self.looked_up = self.drafted = DraftCounts()
-        """Counts of proposed and accepted draft tokens, from prompt lookup and from a draft model or MTP head respectively."""
+        """Proposed and accepted draft tokens: `looked_up` from prompt lookup, `drafted` from a model or MTP head."""
         self._wanted_batches = micro_batches
         self._spare_tokens = spare_tokens
         self._micro_batches: list[_MicroBatch] = []
         """The current micro-batches, each with at least one row."""
         self._prompts: list[_Prompt] = []
-        """The prompts still to be prefilled, by priority and age. The first `prompts_at_once` alternate chunk by chunk."""
+        """The prompts to prefill, by priority and age. The first `prompts_at_once` take turns, chunk by chunk."""
         self._prompts_at_once = prompts_at_once
         self._speculates = guesses
         self._operations: list[CacheOperation] = []
-        """Cache operations that no step has carried to the stages yet."""
+        """KV cache operations, such as merges and trims, that the next step will send to all stages."""
         self._cache_numbers = itertools.count(1)
         self._passes = 0
-        """Number of forward passes so far."""
         self._prefilled_at = 0
         """Serial number of the latest forward pass that prefilled a chunk."""
 
     @property
     def count(self) -> int:
-        """Number of sequences that were inserted and not removed."""
+        """The number of sequences that are prefilling or decoding."""
         return len(self._prompts) + self.decoding
 
     @property
@@ -250,7 +249,7 @@ class MicroBatches:
         return CacheHandle(next(self._cache_numbers))
 
     def free(self, cache: CacheHandle) -> None:
-        """Free a cache that was set aside, if its sequence will not be inserted."""
+        """Free a KV cache that `set_aside` reserved, because its session has ended before `insert`."""
         self._log("free", cache.number)
 
     def remove(self, sessions: Sequence[int]) -> None:
@@ -265,8 +264,8 @@ class MicroBatches:
         self._prompts = [prompt for prompt in self._prompts if prompt.session not in sessions]
         for each in list(self._micro_batches):
             if any(row.session in sessions for row in each.rows):
-                # Trim the unverified draft tokens first, because they cannot be rolled back once the KV cache is in the
-                # prefix cache.
+                # Drop the unverified draft tokens now. Once the KV cache has moved to the prefix cache, they can no
+                # longer be rolled back.
                 if self._rolls_back and each.is_verifying:
                     self._log("trim", each.cache, rows=(each.rows[0].draft_tokens,))
                 kept = [index for index, row in enumerate(each.rows) if row.session not in sessions]
@@ -313,7 +312,7 @@ class MicroBatches:
         return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._prefilled_at]
 
     def ahead(self) -> list[tuple[int, ...]]:
-        """The sessions of each `ready` micro-batch whose next forward pass was submitted already."""
+        """The sessions of each runnable micro-batch whose next decode step was submitted to the GPU in advance."""
         return [each.sessions for each in self._micro_batches if each.is_ahead and each.is_ready]
 
     def may_run_ahead(self, cache: int) -> bool:
@@ -326,14 +325,14 @@ class MicroBatches:
         return not self._prompts and not (lookup and self._look_up(lookup))
 
     def ran_ahead(self, cache: int) -> None:
-        """Record that the next forward pass on `cache` was submitted."""
+        """Record that the next decode step of the micro-batch on `cache` was submitted to the GPU in advance."""
         self._on(cache).is_ahead = True
 
     def _on(self, cache: int) -> _MicroBatch:
         return next(each for each in self._micro_batches if each.cache == cache)
 
     def in_flight(self) -> list[tuple[int, ...]]:
-        """The sessions of each micro-batch that waits for its tokens."""
+        """The sessions of each micro-batch whose decode step is in the pipeline, with its tokens not yet sampled."""
         return [each.sessions for each in self._micro_batches if not each.is_ready]
 
     def prompts(self) -> dict[int, range]:
@@ -394,12 +393,12 @@ class MicroBatches:
         return self.prefill_group({session: most_tokens})
 
     def group(self, session: int) -> dict[int, range]:
-        """The prompts that share the cache of `session`, including itself, each with its remaining positions."""
+        """The prompts that are prefilled in the batch of `session`, its own included, and their remaining positions."""
         own = self._prompt(session)
         return {each.session: range(each.position, each.last) for each in self._groups().get(own.batch, [own])}
 
     def groupable(self, session: int) -> dict[int, range]:
-        """The other prompts with which `session` could begin its prefill, oldest first. Empty once it has begun.
+        """The other prompts that could be prefilled in one batch with `session`, oldest first. Empty once it began.
 
         An empty cache is never grouped with a cache hit, because mlx-lm cannot merge them for every kind of cache.
         """
@@ -412,7 +411,7 @@ class MicroBatches:
         }
 
     def prefill_group(self, most_tokens: Mapping[int, int]) -> Forward:
-        """Build one forward pass for the next chunk of each of these sessions: a `group`, or `groupable` prompts."""
+        """Build one batched forward pass with the next prefill chunk of each session in `most_tokens`."""
         prompts = [prompt for prompt in self._prompts if prompt.session in most_tokens]
         cache = self._batch_of(*prompts)
         rows = tuple(
@@ -431,7 +430,7 @@ class MicroBatches:
         return next(prompt for prompt in self._prompts if prompt.session == session)
 
     def _groups(self) -> dict[int, list[_Prompt]]:
-        """The prompts whose prefill has begun, by their cache, in the order of its rows."""
+        """The prompts whose prefill has begun, grouped by the id of their batched KV cache, in row order."""
         groups: dict[int, list[_Prompt]] = {}
         for prompt in self._prompts:
             if prompt.batch:
@@ -451,7 +450,8 @@ class MicroBatches:
         padded = max(self._micro_batches, key=lambda each: _padding(each.rows), default=None)
         if padded is None or not _padding(padded.rows):
             return False
-        # Move all rows of the greatest length. Otherwise the padding would stay, and `regroup` would merge them again.
+        # Move every row that has the greatest length. If one stayed, the others would still be padded to it, and
+        # `regroup` would merge the two micro-batches again.
         longest = max(row.position for row in padded.rows)
         self._move([row for row in padded.rows if row.position == longest], padded, None)
         return True
@@ -460,7 +460,7 @@ class MicroBatches:
 
     @property
     def has_operations(self) -> bool:
-        """Whether there are cache operations that no step has carried to the stages yet."""
+        """Whether some KV cache operations, such as merges and trims, still have to be sent to the stages."""
         return bool(self._operations)
 
     def take_operations(self) -> tuple[CacheOperation, ...]:
@@ -478,7 +478,7 @@ class MicroBatches:
         self._operations.append(CacheOperation(kind, cache, sources, rows))
 
     def _batch_of(self, *prompts: _Prompt) -> int:
-        """The cache on which the forward passes of these prompts run."""
+        """The id of the batched KV cache in which these prompts are prefilled. The first call creates that cache."""
         if not prompts[0].batch:
             for prompt in prompts:
                 if not prompt.single:
@@ -494,7 +494,8 @@ class MicroBatches:
     def _join_read(self) -> list[int]:
         """Let sequences whose prompts are prefilled join the smallest micro-batch.
 
-        They cannot join in the step of their last chunk, because a step's operations are applied before it runs.
+        A sequence joins one step after its last prefill chunk, because a step applies its cache operations before it
+        runs.
         """
         prefilled = [prompt for prompt in self._prompts if prompt.position == prompt.last]
         for prompt in prefilled:
@@ -538,7 +539,7 @@ class MicroBatches:
         return not added or self.padding_tokens + added <= self._spare_tokens()
 
     def _merge(self) -> None:
-        """Merge micro-batches while there are more than wanted."""
+        """Merge compatible micro-batches until their number is down to the target, or no two can be merged."""
         while len(self._micro_batches) > self._wanted_batches:
             pairs = itertools.combinations([each for each in self._micro_batches if not each.is_verifying], 2)
             if (pair := next((pair for pair in pairs if self._can_share(pair[0].rows, pair[1].rows)), None)) is None:

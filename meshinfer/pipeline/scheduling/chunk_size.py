@@ -28,21 +28,21 @@ from meshinfer.topology.speed import ChunkCost
 SHARED_SECONDS = 0.5
 """Target time for a chunk through all stages while other sessions decode. It bounds the gap between their tokens."""
 MIN_CHUNK_TOKENS = 32
-"""The usual minimum chunk size while other sessions decode."""
+"""The usual minimum number of tokens in a prefill chunk while other sessions decode."""
 CHUNK_SHARE = 2
 """While other sessions decode, the prefill tokens in flight are limited to the largest chunk size divided by this.
 
 A higher value shortens the gaps between those sessions' tokens, but makes prefill less efficient.
 """
 _SHARED_WORK = 4
-"""While other sessions decode, a chunk's tokens should still take this many times as long as reading the weights.
+"""While other sessions decode, a prefill chunk should compute this many times as long as it reads the weights.
 
 `ALONE_WORK` is the corresponding ratio for a prompt that runs alone.
 """
 _FIT_RATIO = 4
 """Two chunks must differ in size by this factor before their times are used to estimate the fixed cost."""
 _TRIAL_SECONDS = 4 * LONGEST_SECONDS
-"""Time limit of the one large trial chunk that measures the prefill speed of a mixture of experts.
+"""Time limit for a single large prefill chunk that is run once, to measure the speed of a mixture of experts.
 
 Such a model's small chunks are slow per token, so they do not predict the time of a large chunk.
 """
@@ -85,11 +85,11 @@ class ChunkSize:
         self._has_tried_long_chunk = False
         self._expected_seconds = 0.0
         self._token_seconds: dict[int, float] = {}
-        """Time of one token in the slowest stage, by range of positions."""
+        """Measured prefill time per token in the slowest stage, for each range of positions (`_range_of`)."""
         self._fastest: dict[int, tuple[int, float]] = {}
-        """The (tokens, seconds) of the fastest chunk in each size class, keyed by the bit length of its token count.
+        """The (tokens, seconds) of the fastest prefill chunk so far of each size, keyed by the size's bit length.
 
-        Only the fastest is used, because slower chunks ran cold or competed with other work.
+        Slower chunks are ignored, because they ran cold or competed with other work.
         """
 
     @property
@@ -106,7 +106,7 @@ class ChunkSize:
         self._expected_seconds = (self._has_large_chunks and self._predicted.token_seconds) or seconds_per_token
 
     def observe(self, position: int, tokens: int, seconds: float) -> None:
-        """Record that a chunk from `position` on took `seconds` in the slowest stage."""
+        """Record that a prefill chunk that started at `position` took `seconds` in the slowest stage."""
         is_short = tokens < self._size(position, is_shared=True)
         self._has_tried_long_chunk |= tokens >= self._full_tokens or seconds > _TRIAL_SECONDS / 2
         if self._has_large_chunks and tokens >= ALONE_LEAST_TOKENS:
@@ -138,7 +138,7 @@ class ChunkSize:
         return left_tokens if left_tokens <= size else size - position % min(size, PREFILL_CHUNK_TOKENS)
 
     def largest_tokens(self, position: int, *, is_shared: bool) -> int:
-        """The most tokens of a step in which several prompts are prefilled from `position` on."""
+        """The token budget of a step that prefills several prompts together, each starting near `position`."""
         return min(self._size(position, is_shared=is_shared), PREFILL_CHUNK_TOKENS)
 
     def _size(self, position: int, *, is_shared: bool) -> int:
@@ -152,7 +152,8 @@ class ChunkSize:
                 else timely_tokens(seconds)
             )
             efficient = (_SHARED_WORK if is_shared else ALONE_WORK) * self.fixed_seconds / nearest
-            # Try two different chunk sizes to measure the fixed cost.
+            # The fixed time per chunk is still unknown. Run chunks of two very different sizes, so that it can be
+            # fitted.
             if self._has_large_chunks and len(self._fastest) < 2 and not self.fixed_seconds:
                 efficient = max(
                     (2 * _FIT_RATIO * size for size, _ in self._fastest.values()), default=ALONE_LEAST_TOKENS

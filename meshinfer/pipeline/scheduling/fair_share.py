@@ -30,7 +30,7 @@ _HELD_SECONDS = 4.0
 _SHARED_SECONDS = 0.5
 
 Turn = tuple[int, ...]
-"""The sessions of one step: a prompt, or a micro-batch."""
+"""The session numbers that share one step: one prefilling session, or a decoding micro-batch."""
 
 
 def decode_weight(generated_tokens: int, stages: int) -> int:
@@ -43,7 +43,7 @@ def decode_weight(generated_tokens: int, stages: int) -> int:
 
 
 class FairShare:
-    """The virtual times of the running sessions."""
+    """Fair queueing among running sessions: the session that has used the least compute time goes next."""
 
     def __init__(self) -> None:
         self._times: dict[int, float] = {}
@@ -59,7 +59,7 @@ class FairShare:
         the running sessions' virtual times, so that a new session is served first.
         """
         self._latest_growth = 0.0
-        """The increase of `_arrival` due to the latest step, which is applied only at the next step.
+        """How much the latest step adds to the virtual start time of new sessions (`_arrival`), at the next step.
 
         The delay credits a newly added session for having already waited during the latest step.
         """

@@ -30,21 +30,21 @@ class PendingStep:
     control: StepControl
     issued_at: float
     sent_at: float
-    """When the first stage had computed its layers for this step."""
+    """The time at which the first stage finished computing its layers for this step."""
     tells_time: bool = False
-    """Whether the step's pipeline time is representative: it ran alone, or only decode steps were in flight."""
+    """Whether the step's duration is a valid timing sample: it ran alone, or beside decode steps only."""
     follows_chunk: bool = False
     """Whether the step was issued while a prefill chunk was in flight."""
     is_overlooked: bool = False
-    """Whether the first stage encoded an image while this step was in flight, so only that stage can be timed."""
+    """Whether the first stage encoded an image meanwhile, so that only its own part of the step can be timed."""
     seconds: float = 0.0
     """The step's measured duration, set when its reply arrives.
 
-    For a chunk, it is the time in the slowest stage. For other steps, it is the time in the pipeline without waits
-    behind chunks.
+    For a prefill chunk, this is the time in the slowest stage. For other steps, it is the time through the whole
+    pipeline, excluding any wait behind prefill chunks.
     """
     is_new_shape: bool = False
-    """Whether the step is the first of its shape."""
+    """Whether no earlier step had this tensor shape, so that a GPU may have to compile kernels for it."""
 
     @property
     def is_decode(self) -> bool:
@@ -111,25 +111,22 @@ class PendingSteps:
         return pending
 
     def sent(self, now: float) -> None:
-        """Record that the first stage has finished the latest step.
-
-        With a single stage, the step is no longer pending.
-        """
+        """Record that the first stage has finished the latest step. With only one stage, that step is already gone."""
         if self._steps:
             self._steps[-1].sent_at = now
 
     def may_be_noticed_late(self) -> None:
-        """Mark the timing of the steps in flight as unrepresentative, because the busy first stage may see replies late."""
+        """Exclude the steps in flight from decode timing, because the busy first stage may read their replies late."""
         for pending in self._steps:
             pending.tells_time = False
 
     def overlook(self) -> None:
-        """Exclude the steps in flight from timing, because the first stage has spent an unbounded time on other work."""
+        """Exclude the steps in flight from all timing, because the vision encoder has delayed reading their replies."""
         for pending in self._steps:
             pending.tells_time, pending.is_overlooked = False, True
 
     def answered(self, step: int, now: float) -> PendingStep:
-        """Remove the oldest step and measure it.
+        """Handle the reply to the oldest step in flight: remove the step, and measure its duration.
 
         Raises:
             ProtocolError: `step` is not the oldest step in flight.

@@ -79,7 +79,7 @@ REPORT_SECONDS = 1.0
 LEAST_WAIT_SECONDS = 0.1
 """Minimum wait for a step's reply, even past its timeout, because the reply may already be in the socket."""
 HELD_UP_SECONDS = 0.5
-"""A wait that overruns by this much means that this process was suspended. The step's timeout then restarts."""
+"""If a wait for a step's reply overruns by this much, this process was suspended, and the timeout restarts."""
 ENCODING_SECONDS = 0.1
 """How long the vision encoder runs before the scheduler chooses the next action.
 
@@ -109,7 +109,8 @@ class Scheduler:
         self._in_flight = load.in_flight or StepsInFlight(self._stages, self._stages)
         later_layers = placement.layer_count / placement.seats[0].end - 1
         weight_bytes = self._in_flight.weight_bytes
-        # Use the weights' size as the estimate for the KV cache too, because even a full KV pool is seldom larger.
+        # To estimate the paging time after idling, assume a KV cache as large as the weights. Even a full KV pool is
+        # seldom larger.
         cold_seconds = paging_seconds(weight_bytes, cache_bytes=weight_bytes)
         self._pending = PendingSteps(
             self._stages, later_layers, self._in_flight.compile_seconds, cold_seconds, self._in_flight.first_use_seconds
@@ -143,10 +144,7 @@ class Scheduler:
         )
         self._running: Mapping[int, ScheduledSession] = self._admission.running
         self._uncollected: DiskRestore | None = None
-        """The restore from disk that the latest step started, if any.
-
-        The next step collects its results from the stages.
-        """
+        """The read of KV blocks from disk that the latest step started, if any. The next step collects its results."""
         self._has_new_hits = False
         """Whether the latest step added ended sessions to the prefix cache, which running prefills may then reuse."""
 
@@ -160,12 +158,10 @@ class Scheduler:
 
     @property
     def sessions(self) -> list[ScheduledSession]:
-        """Sessions that wait or run."""
         return [*self._admission.waiting, *self._running.values()]
 
     @property
     def micro_batches(self) -> int:
-        """Number of micro-batches with sessions."""
         return self._batches.in_use
 
     @property
@@ -177,7 +173,7 @@ class Scheduler:
 
     @property
     def has_work(self) -> bool:
-        """Whether there may be a `next_action`."""
+        """Whether `next_action` may have something to do: sessions to run or admit, replies due, or changes to send."""
         if self._running or self._pending.awaits_answer or self._has_unsent_changes:
             return True
         return bool(self._admission.waiting) and self._admission.next_admitted(self._now()) is not None
@@ -212,26 +208,26 @@ class Scheduler:
     # --- decisions ------------------------------------------------------------------------------
 
     def next_action(self) -> SchedulerAction | None:
-        """What the loop has to do now; None if there is nothing."""
+        """The next action for the runner's main loop, or None if there is nothing to do."""
         if restore := self._uncollected:
             self._uncollected = None
-            # Collect the stages' reports before another step can end the session.
+            # Collect the results of the disk reads first, because any other step could end their session.
             return self._number(StepControl(restore=replace(restore, collects=True)))
         if not self._admit():
             return self._issue(StepControl())
         if action := self._next_work():
             return action
         if not self._running and self._has_unsent_changes:
-            # Send the pending changes in an empty step, so that the caches do not stay allocated until the next
-            # request.
+            # Announce the ended sessions in an empty step. Otherwise the stages would hold their KV caches until the
+            # next request.
             return self._issue(StepControl())
         if self._pending.awaits_answer:
             return self._while_in_flight()
-        # With images pending, keep waiting for an origin to send an image's file.
+        # A session with images may be blocked until its origin sends an image file, so wait for that message.
         return AwaitMessage(REPORT_SECONDS, self._now()) if self.images else None
 
     def _admit(self) -> bool:
-        """Admit and restart sessions. False if a step has to add ended sessions to the prefix cache first."""
+        """Admit waiting sessions. Returns False if a step must first move ended sessions to the prefix cache."""
         if self._admission.has_unsent_ends and self._batches.prompts():
             self._has_new_hits = True
             return False
@@ -267,7 +263,7 @@ class Scheduler:
     def _next_turn(self, prompts: Mapping[int, range]) -> Turn | None:
         """Choose the next step's sessions.
 
-        All micro-batches decode between chunks, so a token waits one chunk at most.
+        Every micro-batch decodes once between two prefill chunks, so a token is delayed by at most one chunk.
         """
         batches, resuming = self._batches, self._admission.resuming()
         if (prompts or resuming) and (ahead := batches.ahead()):
@@ -313,7 +309,7 @@ class Scheduler:
         return step_tokens(session.record.images, start, min(wanted, most))
 
     def _is_shared(self, session: ScheduledSession) -> bool:
-        """Whether a session needs short chunks: others decode, or it has low priority and must not delay requests."""
+        """Whether a session must use short prefill chunks, because others are decoding or it has a low priority."""
         return self._batches.decoding > 0 or session.record.yields or session.record.priority > 0
 
     def _with_short_prompts(self, number: int, positions: range, count: int, free_tokens: int) -> dict[int, int]:
@@ -341,16 +337,16 @@ class Scheduler:
         return counts
 
     def _stops(self, number: int, positions: range) -> set[int]:
-        """The offsets in `positions` at which a chunk must end for a snapshot."""
+        """The offsets within `positions` at which a prefill chunk must end, so that a state snapshot can be taken."""
         return {each - positions.start for each in self._running[number].snapshots if each in positions[1:]}
 
     def _while_in_flight(self) -> PrefillDraft | AwaitMessage:
         if self.drafts.drafts_ahead and (only := self._only_text()):
-            # Let the draft model work ahead. The step stays timed, so any delay to its reply is measured as a cost of
-            # speculation.
+            # While the step is in flight, let the draft model draft further tokens. If that delays reading the reply,
+            # the delay is counted as a cost of speculative decoding.
             return PrefillDraft(*only)
-        # Let the draft model catch up with the text, unless the step in flight already verifies draft tokens from
-        # prompt lookup.
+        # While the step is in flight, let the draft model prefill the tokens that it lacks. Skip that if the step
+        # verifies draft tokens from prompt lookup.
         is_verifying = any(pending.control.has_draft_tokens for pending in self._pending)
         if not is_verifying and (only := self._only_text()) and self.drafts.is_behind(*only):
             self._pending.may_be_noticed_late()
@@ -360,7 +356,7 @@ class Scheduler:
         return AwaitMessage(max(since + allowed - now, LEAST_WAIT_SECONDS), now)
 
     def may_run_ahead(self, control: StepControl) -> bool:
-        """Whether the GPU may start the next decode step early, because the scheduler is unlikely to change that step."""
+        """Whether the GPU may start the next decode step early, because the scheduler is unlikely to change it."""
         if self._admission.resuming() or control.wanted_drafts:
             return False
         if (only := self._only_text()) and self.drafts.is_wanted(*only):
@@ -368,7 +364,7 @@ class Scheduler:
         return self._batches.may_run_ahead(control.cache)
 
     def _only_text(self) -> tuple[int, Sequence[int]] | None:
-        """The session number and tokens of the only running sequence, with image placeholders, for the draft source.
+        """The number and tokens of the only running session, as input for drafting. Images become placeholder tokens.
 
         None without a draft model or MTP head, or unless exactly one sequence is running and may speculate.
         """
@@ -381,7 +377,7 @@ class Scheduler:
         return self._forward(self._batches.decode(turn, min(free_tokens, self._max_step_tokens), drafted))
 
     def _prefill_step(self, number: int, free_tokens: int) -> RunStep | None:
-        """Build the next prefill step of a session and its group. None if the KV pool lacks the room."""
+        """Build the next prefill step of a session and any prompts batched with it. None if the KV pool is full."""
         group = self._batches.group(number)
         positions = group[number]
         if len(group) > 1:
@@ -442,7 +438,7 @@ class Scheduler:
         self._pending.sent(self._now())
 
     def drafted(self, session: int, token_ids: Sequence[int]) -> RunStep:
-        """The step that verifies the result of a `ProposeDraft`."""
+        """Build the decode step that verifies `token_ids`, the draft tokens that a `ProposeDraft` action produced."""
         return self._decode_step((session,), self._admission.free_tokens(), token_ids)
 
     def ran_ahead(self, control: StepControl) -> None:
@@ -460,7 +456,7 @@ class Scheduler:
         self._report_progress(self._now())
 
     def was_busy(self) -> None:
-        """Exclude the steps in flight from timing, because the loop has spent an unbounded time in the vision encoder."""
+        """Exclude the steps in flight from timing, because the vision encoder has delayed reading their replies."""
         self._pending.overlook()
 
     def timed_out(self, wait: AwaitMessage) -> None:
@@ -586,15 +582,15 @@ def _draft_source(load: LoadSeat, stage: PipelineStage, times: StepTimes) -> Dra
 def max_step_tokens(load: LoadSeat) -> int:
     """The maximum number of tokens in a step that a stage accepts.
 
-    It allows for several chunks, because a placement may leave the chunk size to each node's setting, and the first
-    stage's may be larger.
+    The limit is several prefill chunks, because each node may have its own chunk size setting, and the first stage's
+    chunks may be larger than this stage's.
     """
     slots = load.placement.slots
     return max(slots, min(PROMPTS_AT_ONCE, slots) * load.chunk_tokens)
 
 
 def _is_plain(session: ScheduledSession) -> bool:
-    """Whether a prompt may share a step: it has no images, and its log-probabilities are not wanted."""
+    """Whether a prompt may be prefilled in one batch with others: it has no images and needs no log-probabilities."""
     return not (session.record.images or session.record.scores_from)
 
 

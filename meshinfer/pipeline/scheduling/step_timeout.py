@@ -54,13 +54,13 @@ FIRST_FLOOR_SECONDS = 5.0
 They may have to page in memory, compile kernels and allocate caches, which later steps need not do.
 """
 SMOOTHING = 0.2
-"""Weight of the newest step: the mean covers about the last ten."""
+"""Weight of the newest step in the moving average of step times, which thus covers about the last ten steps."""
 SHORT_CONTEXT_TOKENS = 1024
 """Contexts up to this length do not extend the timeout, because attention is then a small part of a step."""
 LEAST_CHUNK_TOKENS = 8
 """Shorter chunks get the timeout of a chunk of this size, because they still read all weights."""
 COLD_SECONDS = 10.0
-"""After so long without a step, the system may have paged out weights and KV caches."""
+"""After this much idle time, the operating system may have paged out the weights and KV caches."""
 COLD_STEPS = 16
 """Number of sampling steps after an idle period that get extra time to page the weights back in.
 
@@ -94,12 +94,12 @@ class ColdSteps:
 
 @dataclass(slots=True)
 class StepShapes:
-    """The shapes of the steps so far. A GPU chooses its kernels by the shape, and compiles each on its first use."""
+    """Remembers which tensor shapes steps have had, because a GPU compiles kernels on the first use of each shape."""
 
     _seen: set[tuple[object, ...]] = field(default_factory=set[tuple[object, ...]])
 
     def is_new(self, tokens: int, context_tokens: int, kind: tuple[object, ...] = ()) -> bool:
-        """Record a step, and return whether it is the first of its shape."""
+        """Record a step's tensor shape, and return whether no earlier step had a similar shape."""
         shape = _size_class(tokens), (context_tokens // SHORT_CONTEXT_TOKENS).bit_length(), kind
         if shape in self._seen:
             return False
@@ -120,7 +120,7 @@ def _size_class(count: int) -> int:
 
 
 def context_factor(context_tokens: float, measured_tokens: float) -> float:
-    """How many times longer a step may take than one that attended to `measured_tokens`."""
+    """The factor by which a step's timeout grows if its context is `context_tokens` instead of `measured_tokens`."""
     return max(1.0, context_tokens / max(SHORT_CONTEXT_TOKENS, measured_tokens))
 
 
@@ -138,7 +138,7 @@ class _Mean:
 
 
 class StepTimeout:
-    """Timeouts for a pipeline of `stages` stages, from the moving averages of its steps."""
+    """Computes how long to wait for a step's reply, from moving averages of earlier decode and prefill steps."""
 
     def __init__(self, stages: int) -> None:
         self._stages = stages
@@ -149,7 +149,7 @@ class StepTimeout:
         self._chunk_seconds = 0.0
         """The longest time of a prefill step through all stages."""
         self._expected_seconds = 0.0
-        """Time of one token in the first stage, measured by its warm-up."""
+        """The first stage's prefill time per token, as measured in its warm-up step."""
         self.fixed_seconds = 0.0
         """The fixed part of a chunk's time in one stage, which is independent of the chunk's length."""
 
@@ -157,7 +157,7 @@ class StepTimeout:
         self._expected_seconds = seconds_per_token
 
     def allowance(self, chunk_tokens: int, context_tokens: int = 0) -> float:
-        """Seconds that a step may take; `chunk_tokens` is 0 for a step that samples or runs nothing."""
+        """A step's timeout in seconds. `chunk_tokens` is its number of prefill tokens, or 0 for any other step."""
         mean = self._prefill if chunk_tokens else self._decode
         factor = context_factor(context_tokens, mean.context_tokens)
         usual = factor * mean.seconds * (max(chunk_tokens, LEAST_CHUNK_TOKENS) * self._stages if chunk_tokens else 1)

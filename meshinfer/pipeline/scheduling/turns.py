@@ -52,7 +52,7 @@ def take_turn(
 
 
 def submit_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl, tokens: Array) -> None:
-    """Submit the decode step after `control`, whose `tokens` are being sampled, if the scheduler expects it."""
+    """Queue the next decode step on the GPU while `tokens` are still being sampled, if the scheduler allows that."""
     if scheduler.may_run_ahead(control) and stage.run_ahead(control, tokens):
         scheduler.ran_ahead(control)
 

@@ -33,11 +33,11 @@ bounds memory (some 40 bytes per token), because an origin retries a refused ses
 """
 
 _STARVED_SECONDS = 30.0
-"""A session is starved once only more urgent ones have run for this long. It then gets the next free slot."""
+"""A waiting session is starved after only higher-priority sessions have run this long. It gets the next free slot."""
 _OWED_SECONDS = 5.0
-"""How long the laptop owner's session waits before it preempts a guest's (a client key's) of equal priority.
+"""How long the laptop owner's session waits before it preempts a session of equal priority sent with a client key.
 
-If the guests' sessions have a higher priority, it waits for `_STARVED_SECONDS` instead.
+If the client keys' sessions have a higher priority, the owner's session waits for `_STARVED_SECONDS` instead.
 """
 
 SessionPhase = Literal["waiting", "prefilling", "decoding"] | ResumedSession
@@ -51,7 +51,7 @@ class ScheduledSession:
     number: int
     record: OpenSession
     channel: Channel
-    """The channel to its origin."""
+    """The channel to the session's origin, the node that serves the client."""
     has_begun: bool
     """Whether the session has produced tokens, or is resumed with a hit in this stage's prefix cache."""
     age: Age = (1, 0)
@@ -69,12 +69,12 @@ class ScheduledSession:
     leaders: dict[int, int] = field(default_factory=dict[int, int])
     """The older sessions that are computing a prefix of this prompt: session number to shared length."""
     starves_at: float = math.inf
-    """When the waiting session counts as starved."""
+    """The time from which this session has waited too long behind higher priorities, and gets the next free slot."""
     safe_until: float = -math.inf
-    """Until when a more urgent session neither preempts this one nor holds it back, because it was starved."""
+    """Until this time, higher-priority sessions may not preempt or delay this one, because it was starved before."""
 
     owed_since: float = math.inf
-    """Since when this session of the laptop's owner has waited while only guests (users of client keys) ran."""
+    """For a session of the laptop's owner: the time since which only sessions with client keys have been running."""
 
     def claim(self, held_tokens: int = 0) -> PoolClaim:
         """The session's demand on the KV pool, given that its cache holds `held_tokens`."""
@@ -97,12 +97,12 @@ class ScheduledSession:
 
     @property
     def client(self) -> tuple[str, str]:
-        """The (origin, client) pair used for fairness. A client with its own key counts as one across all origins."""
+        """The session's (origin, client) pair for fair queueing. A client key counts as one client on all origins."""
         return "" if self.record.cache_salt else self.channel.peer, self.record.client
 
     @property
     def rank(self) -> int:
-        """The order within a priority: 0 for sessions that have begun, 1 for other resumed ones, 2 for new ones."""
+        """The queue order within one priority: 0 if the session `has_begun`, 1 if it is otherwise resumed, 2 if new."""
         return 0 if self.has_begun else 1 if self.record.resumed else 2
 
 
@@ -173,7 +173,7 @@ class WaitingSessions:
         insort_right(self._queue, session, key=lambda each: each.rank)
 
     def put_back(self, session: ScheduledSession) -> None:
-        """Requeue a preempted session at the front of its rank."""
+        """Requeue a preempted session ahead of the other waiting sessions with the same `rank`."""
         insort_left(self._queue, session, key=lambda each: each.rank)
 
     def in_order(self, running: Iterable[ScheduledSession]) -> list[ScheduledSession]:
@@ -182,7 +182,7 @@ class WaitingSessions:
         return sorted(self._queue, key=lambda each: (each.record.priority, each.rank, of_client[each.client]))
 
     def starved(self, running: Iterable[ScheduledSession], now: float) -> ScheduledSession | None:
-        """The session that has been passed over for longest, if that is `_STARVED_SECONDS` or more."""
+        """The session that has waited longest behind higher priorities, if it has waited `_STARVED_SECONDS` or more."""
         least_urgent = max((each.record.priority for each in running), default=None)
         for session in self._queue:
             if least_urgent is not None:
@@ -192,9 +192,10 @@ class WaitingSessions:
         return first if first and first.starves_at <= now else None
 
     def promote_owner(self, running: Collection[ScheduledSession], now: float) -> None:
-        """Let one session of the laptop's owner preempt a guest's (a client key's), if guests hold all slots for long.
+        """Raise the priority of one waiting session of the laptop's owner if client keys have held all slots too long.
 
-        Moving the session to the front of the queue is not enough, because responses can last for hours.
+        The promoted session then preempts a client key's session. Moving it to the front of the queue would not be
+        enough, because responses can last for hours.
         """
         own = [each for each in self._queue if not each.record.cache_salt and each.record.priority <= 0]
         is_shut_out = running and all(each.record.cache_salt for each in running)

@@ -25,20 +25,20 @@ from operator import mul
 from meshinfer.pipeline.speculation.step_times import LEAST_GAIN, StepTimes
 
 MOST_DRAFTED = 8
-"""Largest number of draft tokens. Beyond it, few more are accepted."""
+"""Maximum draft length for a draft model or MTP head. Tokens beyond this length are rarely accepted."""
 FIRST_PAUSE_TOKENS = 16
 PAUSE_FACTOR = 4
-"""Each further pause in drafting is this many times longer.
+"""Back-off factor: each time that drafting proves too slow again, it pauses this many times longer.
 
-A new session divides the remaining pause by this factor.
+When a new session begins, the remaining pause is divided by this factor.
 """
 _LONGEST_PAUSE_TOKENS = 1024
 _PROVEN_STEPS = 24
 """After this many speculative steps without a pause, the pause length is reset to `FIRST_PAUSE_TOKENS`."""
 _CORRECTING_STEPS = 8
-"""Number of speculative steps needed to correct a verification cost that was overestimated under CPU load.
+"""Number of speculative steps after which an overestimated cost of verifying drafts has corrected itself.
 
-If fewer have run during a pause in drafting, the cost estimates are reset.
+CPU load can inflate that estimate. If prompt lookup ran fewer steps while drafting was paused, the estimate is reset.
 """
 _REMEMBERED = 9
 """Number of recent drafting times whose median is used as the estimate."""
@@ -53,7 +53,7 @@ _TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
 """Weight of the prior acceptance rate, in verified tokens: at the start of a session, and after a pause."""
 _CONFIDENCES = (0.2, 0.35, 0.5, 0.7, 0.85, 0.95)
 _USUAL_BY_CONFIDENCE = (0.25, 0.35, 0.55, 0.72, 0.8, 0.9, 0.98)
-"""Prior acceptance rate for each bucket bounded by `_CONFIDENCES`, from SmolLM2-135M drafting for 1.7B at temperature 0.7."""
+"""Prior acceptance rate by draft confidence (`_CONFIDENCES`). From SmolLM2 135M drafting for 1.7B, temperature 0.7."""
 _LEARNING_RATE = 0.04
 
 
@@ -66,7 +66,7 @@ class DraftLength:
     def __init__(self, times: StepTimes) -> None:
         self._times = times
         self._paused_after: int | None = None
-        """The value of `StepTimes.speculative_steps` when the pause began. None once drafting is tried again."""
+        """The count of speculative steps at the moment when drafting was paused. None once drafting is tried again."""
         self._drafted = deque([0.0], maxlen=_REMEMBERED)
         """Recent drafting times per token, in seconds.
 
@@ -82,9 +82,9 @@ class DraftLength:
         self._assume(_TRUSTED_TOKENS)
 
     def begin(self) -> None:
-        """Begin a new session.
+        """Partly reset the estimates of acceptance and step time, because a new session begins.
 
-        Part of a current pause in drafting carries over to it; otherwise a poor draft model would slow down every short
+        If drafting is paused, part of the pause carries over. Otherwise a poor draft model would slow down every short
         response.
         """
         self._position = None
@@ -107,8 +107,8 @@ class DraftLength:
 
     def drafted(self, tokens: int, seconds: float) -> None:
         """Record that the draft model took `seconds` to draft `tokens` tokens."""
-        # The first draft after a pause is slow because it builds graphs. Add the fastest time seen so far, so that this
-        # draft alone does not set the median.
+        # The first draft after a pause is slow, because the engine builds its compute graphs again. Also record the
+        # fastest time so far, so that this one slow draft does not set the median.
         if not self._drafted:
             self._drafted.append(min(self._fastest, seconds / tokens))
         self._drafted.append(seconds / tokens)
@@ -130,7 +130,7 @@ class DraftLength:
         return self._times.best_length(self._rates(confidences) or [self._accepted / self._verified] * drafted)[1]
 
     def limit(self, usual: int, *, stops_early: bool) -> int:
-        """The maximum length of the next draft, given the best average length `usual` from `next`.
+        """The maximum length of the next draft. `usual` is the length that is fastest on average, as `next` returns it.
 
         A drafter that `stops_early` at low confidence may go well beyond `usual`. Any other drafter gets at most one
         more token, because it always drafts up to the limit.
@@ -152,7 +152,7 @@ class DraftLength:
         return gain > self._best()[1] * cost
 
     def worth_verifying(self, confidences: Sequence[float]) -> int:
-        """How many tokens of a draft to verify. At least one, because a return to plain steps has its own cost."""
+        """How many of the drafted tokens to verify. At least 1, because returning to plain decoding costs time too."""
         speedup, reached = self._best()[1], list(accumulate(self._rates(confidences), mul))
         return max(
             range(1, len(reached) + 1),
@@ -174,7 +174,7 @@ class DraftLength:
         return best
 
     def pause(self) -> None:
-        """Draft nothing for a while."""
+        """Pause drafting for a number of tokens that grows with each further pause, and reset the acceptance rate."""
         self._pause_left = FIRST_PAUSE_TOKENS if self._steps >= _PROVEN_STEPS else self._next_pause
         self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
         self._paused_after = self._times.speculative_steps
@@ -197,7 +197,8 @@ class DraftLength:
         if not self._times.plain_seconds:
             return 0, 1.0
         acceptance = [self._accepted / self._verified] * self._most
-        # Require a margin only to start drafting; otherwise noise in the acceptance rate would cause pauses.
+        # Require a speedup of LEAST_GAIN only to start drafting. Once it runs, any speedup suffices, or noise in the
+        # acceptance rate would keep pausing it.
         least_gain = 1.0 if self._steps else LEAST_GAIN
         return self._times.best_length(acceptance, self._token_cost, least_gain=least_gain)
 

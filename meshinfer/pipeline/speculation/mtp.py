@@ -40,9 +40,9 @@ class HeadDrafting(DraftSource):
         self._length = DraftLength(times)
         self._session = 0
         self._proposed: Sequence[int] = ()
-        """Draft tokens that follow the session's latest token."""
+        """The draft tokens that the MTP head has proposed to follow the session's latest token."""
         self._confidences: Sequence[float] = ()
-        """The head's confidence in each proposed token."""
+        """The probability that the MTP head gave each token in `_proposed`."""
         self._is_in_flight = False
         """Whether the session's step in flight contains draft tokens from the MTP head."""
 
@@ -71,7 +71,7 @@ class HeadDrafting(DraftSource):
         return drafted[: self._length.worth_verifying(self._confidences)] if drafted else ()
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
-        """Record a sampling step's reply.
+        """Process a decode step's reply: update the acceptance rate, and keep the MTP head's new draft tokens.
 
         Raises:
             ProtocolError: `answer` has more draft tokens than were requested, or invalid token ids.
@@ -88,7 +88,7 @@ class HeadDrafting(DraftSource):
         if all(session != self._session for session, _, _ in control.rows):
             return
         verified = control.rows[0][2] - 1
-        # Ignore the outcome during a pause in drafting, which has just reset the acceptance rate.
+        # Do not update the acceptance rate while drafting is paused, because the pause has just reset that rate.
         if self._is_in_flight and verified and not self.is_pausing:
             check_draft(self._length, self._proposed, self._confidences, answer)
         self._proposed, self._confidences, self._is_in_flight = drafted, answer.draft_confidences, False

@@ -29,7 +29,7 @@ LOOKED_UP_TOKENS = 5
 MOST_LOSS = 0.02
 """The share of decode time that failed prompt-lookup drafts may waste. A higher value shortens drafting pauses."""
 FREE_CREDIT_STEPS = 1.0
-"""Time that prompt lookup may waste before it has saved any, in decode steps.
+"""Time that rejected prompt-lookup drafts may waste before any draft has saved time, in decode steps.
 
 A higher value slows short responses more.
 """
@@ -39,9 +39,9 @@ MOST_CREDIT_STEPS = 16.0
 With a higher cap, it takes longer to pause when drafts stop being accepted.
 """
 _FOLLOWED_TOKENS = 32
-"""Number of a prompt's final tokens that are processed one by one to initialise the suffix matches.
+"""Number of tokens at the end of a prompt that are matched against earlier text when prompt lookup starts.
 
-Earlier tokens serve only as text to search in, because indexing 128,000 tokens would take 0.1 s per turn.
+Earlier tokens are only searched, not matched, because matching 128,000 tokens would take 0.1 s per chat turn.
 """
 _MOST_REPLACED_TOKENS = 12
 """Longest edit, in tokens, after which the copying of a passage can resume. It fits a line number with indentation."""
@@ -68,22 +68,22 @@ class LookupBudget:
         self.times = StepTimes()
         self._credit = FREE_CREDIT_STEPS
         self._switching_cost = 0.0
-        """The cost of switching from plain to speculative steps, as estimated before the latest step was recorded."""
+        """The estimated cost of switching from plain decoding to speculation, as it was before the latest step."""
 
     @property
     def most_tokens(self) -> int:
-        """The number of draft tokens that the next step may have."""
+        """The longest prompt-lookup draft that the remaining time credit allows for the next step."""
         return next(
             (count for count in range(MOST_GUESSED) if self.times.cost(count, 0) - 1 > self._credit), MOST_GUESSED
         )
 
     def step_took(self, draft_tokens: int, seconds: float, *, after_rollback: bool) -> None:
-        """Record the time of a step during which the session ran alone."""
+        """Record the duration of a decode step. Call this only if no other session was running."""
         self._switching_cost = self.times.switching_cost
         self.times.observe(draft_tokens, seconds, after_rollback=after_rollback)
 
     def answered(self, draft_tokens: int, accepted: int) -> None:
-        """Update the credit after a decode step with `draft_tokens` (possibly 0) tokens from prompt lookup."""
+        """After a decode step, credit the time that accepted prompt-lookup drafts saved, and debit their cost."""
         cost = self.times.cost(draft_tokens, accepted < draft_tokens) - 1
         cost = min(cost, 1 + draft_tokens)  # Cap the cost to discount outliers, such as a step that compiled a kernel.
         cost += self._switching_cost if draft_tokens else 0.0
@@ -144,11 +144,11 @@ class PromptLookup:
         self._tokens = list(token_ids[:-_FOLLOWED_TOKENS])
         self._matches = _SuffixMatches(self._tokens)
         self._source = 0
-        """Position of the token that is copied next."""
+        """The position, earlier in the sequence, of the token that prompt lookup would draft next."""
         self._matched = 0
-        """Length of the match that ends at `_source`."""
+        """How many of the latest tokens match the earlier passage that ends at `_source`."""
         self._inserted: list[int] = []
-        """The remaining tokens of a replacement, which are expected before the token at `_source`."""
+        """The rest of a learnt substitution, such as a renamed variable, to draft before the token at `_source`."""
         self._broke_off: tuple[int, int] | None = None
         """Where the response last diverged from a copied passage: (position in the passage, position of the new token).
 
@@ -163,12 +163,12 @@ class PromptLookup:
 
     @property
     def tokens(self) -> Sequence[int]:
-        """The whole sequence."""
+        """The prompt and the tokens generated so far."""
         return self._tokens
 
     @property
     def speedup(self) -> float:
-        """The expected speedup of a step with this draft."""
+        """The expected speedup of the next decode step if it verifies prompt lookup's current draft."""
         return self._best_length()[1]
 
     def guess(self) -> list[int]:
@@ -176,7 +176,7 @@ class PromptLookup:
         return list(takewhile(lambda each: each < FIRST_IMAGE_ID, islice(self._expected(), self._best_length()[0])))
 
     def extend(self, token_ids: Sequence[int]) -> None:
-        """Append tokens."""
+        """Append tokens to the sequence, and update which earlier passage its end matches."""
         for token_id in token_ids:
             if self._matched:
                 self._compare(token_id)
@@ -202,7 +202,7 @@ class PromptLookup:
                 yield from copied
 
     def _copy(self, position: int) -> tuple[int, list[int]]:
-        """Return the next source position and the tokens copied from `position`, with any replacement applied."""
+        """Draft from the earlier token at `position`, with any learnt substitution. Returns (next position, tokens)."""
         token_id = self._tokens[position]
         old, new = self._replacements.get(token_id, ([], []))
         if old and self._tokens[position : position + len(old)] == old:
@@ -210,7 +210,7 @@ class PromptLookup:
         return position + 1, [token_id]
 
     def _compare(self, token_id: int) -> None:
-        """Advance the current copy if `token_id` is the expected token; otherwise end the copy."""
+        """Compare `token_id` with the matched earlier passage: extend the match if they agree, otherwise end it."""
         source, expected = (self._source, self._inserted) if self._inserted else self._copy(self._source)
         is_expected = token_id == expected[0]
         if (index := _match_class(self._matched)) >= 0:
@@ -237,7 +237,7 @@ class PromptLookup:
         is_resumed = length >= _MATCH_LENGTHS[0]
         if is_resumed:
             old, new = self._tokens[source : max(source, end - length)], self._tokens[own:-length]
-            if not (old and new):  # Anchor an insertion or a deletion on the token that follows it.
+            if not (old and new):  # a substitution needs tokens on both sides, so include the next token
                 old, new = [*old, self._tokens[-length]], [*new, self._tokens[-length]]
             if old != new:
                 self._replacements[old[0]] = old, new

@@ -51,10 +51,7 @@ A smaller backlog is processed with the next draft. That leaves some steps witho
 timed accurately.
 """
 _NEW_WINDOW_TOKENS = 256
-"""Initial size of the draft model's window, which grows to `DRAFT_WINDOW_TOKENS`.
-
-A larger size delays each response's first draft.
-"""
+"""Initial length of the draft model's context window. Raising it delays each response's first draft."""
 _SINK_TOKENS = 4
 """The number of initial tokens that always stay in the draft model's window, as attention sinks."""
 _IDLE_SHARE = 0.7
@@ -75,7 +72,7 @@ def forgetting_on_error(drafter: Drafter | MtpHead) -> Generator[None]:
 
 
 def confidence_of(sample: Sample) -> float:
-    """The probability that the drafter gives its token."""
+    """The probability that the draft model or MTP head assigned to the token that it drafted."""
     return math.exp(min(sample.logprob or 0.0, 0.0))
 
 
@@ -96,7 +93,7 @@ class DraftSource:
 
     @property
     def is_pausing(self) -> bool:
-        """Whether the source has stopped drafting for a while, because that was not faster."""
+        """Whether the draft model or MTP head is paused for a while, because drafting did not speed up decoding."""
         return False
 
     @property
@@ -105,7 +102,7 @@ class DraftSource:
         return False
 
     def speedup(self) -> float:
-        """The next step's expected speedup with this source's draft."""
+        """The expected speedup of the next decode step if it uses this draft model or MTP head."""
         return 1.0
 
     def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
@@ -127,7 +124,7 @@ class DraftSource:
         return False
 
     def read(self, session: int, tokens: Sequence[int]) -> bool:
-        """Prefill a part of the session's text, if the source `is_behind`. Returns whether it did."""
+        """Let the draft model prefill a chunk of the tokens that it lacks, or draft ahead. Returns whether it ran."""
         del session, tokens
         return False
 
@@ -137,7 +134,7 @@ class DraftSource:
         return ()
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
-        """Record an acknowledged step that sampled. `seconds` is None if its time was not typical."""
+        """Process the reply to a sampling step. `seconds` is its duration, or None if other work distorted that."""
         del step, answer, seconds
 
 
@@ -161,9 +158,9 @@ class Drafting(DraftSource):
         """The draft for the step in flight, including tokens that were not worth verifying."""
         self._confidences: list[float] = []
         self._continue: Callable[[], None] | None = None
-        """Pending call that drafts ahead of the step in flight. None once it has run."""
+        """A deferred call that drafts further tokens while the step in flight is verified. None once it has run."""
         self._ahead: list[Sample] = []
-        """Tokens that were drafted ahead. After the acknowledgement, they stay only if they continue the text."""
+        """Tokens drafted while the previous draft was verified. They are dropped unless that draft is accepted."""
         self._idle_seconds = 0.0
         self._skipped = 0
         """Number of tokens that the draft model's window omits, between the attention sinks and the recent tokens."""
@@ -198,7 +195,7 @@ class Drafting(DraftSource):
 
     def _prefill(self, tokens: Sequence[int]) -> bool:
         began = time.perf_counter()
-        # Leave out the last token: it runs later, to produce the first draft token.
+        # Prefill all but the last token, which runs later to produce the first draft token.
         self._draft.prefill(self._window(tokens)[:-1], self._chunk_tokens)
         seconds = time.perf_counter() - began
         if seconds < READ_SECONDS / 2:
@@ -220,12 +217,13 @@ class Drafting(DraftSource):
         # once the response is long enough to amortise it.
         if self._is_alone and READ_TOKENS < self._draft.uncached(window) <= READ_TOKENS * generated:
             self.read(session, tokens)
-        # Exclude the last token, which must be run to get its logits. If an earlier, partly verified draft left that
-        # token in the KV cache, this call removes it.
+        # The draft model must run the last token again to get its logits, so leave it out here. If an earlier, partly
+        # verified draft left that token in the draft model's KV cache, `uncached` removes it.
         behind = self._draft.uncached(window[:-1])
         if behind >= READ_TOKENS or not (most := self._length.next(len(tokens))):
             return ()
-        # Prefill the backlog outside the timed draft, or the first draft after a pause would seem slow.
+        # Prefill the draft model's uncached tokens before timing starts, or the first draft after a pause would seem
+        # slow.
         if most == 1 and behind > 1:
             self._draft.prefill(window, behind)
         sampling, stops = replace(record.sampling, top_logprobs=0), record.stop_token_ids

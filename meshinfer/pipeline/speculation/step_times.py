@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 MOST_GUESSED = 15
 """Maximum number of draft tokens in a step.
 
-Together with the next token that makes 16, which takes a CPU four times as long as a plain decode step.
+With the sampled token, such a step has 16 tokens, and takes a CPU four times as long as a plain decode step.
 """
 LEAST_GAIN = 1.08
 """Minimum predicted speedup at which speculation starts. The margin allows for noisy estimates."""
@@ -30,15 +30,12 @@ _RETURN_STEPS = 2
 On a CPU the compute graph must be captured again. On a GPU the next step has not yet been submitted in advance.
 """
 _MOST_UNCOMPARED_STEPS = 128
-"""After this many steps without a plain baseline step, plain steps are measured again.
-
-That costs about 1 % of the speed.
-"""
+"""After this many speculative steps, a few steps run without drafts to remeasure the baseline. It costs about 1 %."""
 _NOISE, _DRIFT = 0.12, 0.04
-"""Standard deviations of a step's log time, and of the drift per step in the level (the log time of a plain step)."""
+"""The Kalman filter's standard deviations, in log seconds: of one measurement, and of the baseline's drift per step."""
 _OUTLIER_DEVIATIONS = 2.5
 _MEMORY = 0.998
-"""Decay per step of the estimated costs towards the prior, so that a draft length that once seemed slow is tried again."""
+"""Decay per step of the cost estimates towards their prior, so that a draft length that once seemed slow is retried."""
 
 _LEVEL, _ROLLBACK, _RETURN = 0, MOST_GUESSED + 1, MOST_GUESSED + 2
 """Indices in the Kalman filter's state. Indices 1 to `MOST_GUESSED` hold the cost of each draft length."""
@@ -49,7 +46,7 @@ _PRIOR_COVARIANCE = np.diag(np.append(np.zeros(_ROLLBACK), (0.2**2, 0.3**2)))
 _PRIOR_COVARIANCE[:_ROLLBACK, :_ROLLBACK] = np.outer(_SLOPE, _SLOPE) + 0.04 * np.log1p(
     np.minimum.outer(_LENGTHS, _LENGTHS)
 )
-"""In the prior, the costs of all draft lengths share an unknown slope, and neighbouring lengths differ little."""
+"""The Kalman filter's prior: cost grows with draft length at an unknown rate, and similar lengths cost nearly alike."""
 
 
 class StepTimes:
@@ -62,9 +59,9 @@ class StepTimes:
         self.speculative_steps = 0
         """Number of observed steps with draft tokens."""
         self._slower_steps = 0
-        """Number of plain steps that the latest speculative step will still slow down."""
+        """How many of the coming decode steps without drafts will still be slowed by the latest speculative step."""
         self._delays: dict[int, float] = {}
-        """For each kind of step, the excess log time of its latest measurement if that was a slow outlier, else 0.
+        """For each draft length, how much slower than predicted (in log time) its latest step was, or 0 if no outlier.
 
         The Kalman filter ignores a single outlier, but accepts a second in a row.
         """
@@ -77,7 +74,7 @@ class StepTimes:
         self._plain_steps = min(self._plain_steps, LEAST_MEASURED - 1)
 
     def forget_costs(self) -> None:
-        """Reset what draft tokens and rollbacks cost. The time of a plain step stays."""
+        """Reset the estimated costs of draft tokens and rollbacks to their prior, but not the baseline step time."""
         self._state[1:] = _PRIOR[1:]
         variance, self._covariance = self._covariance[_LEVEL, _LEVEL], _PRIOR_COVARIANCE.copy()
         self._covariance[_LEVEL, _LEVEL] = variance
@@ -85,7 +82,7 @@ class StepTimes:
 
     @property
     def plain_seconds(self) -> float | None:
-        """The time of a step with one token; None until it is measured."""
+        """The estimated time of a decode step without draft tokens. None until enough such steps were measured."""
         return self._factors[_LEVEL] if self._plain_steps >= LEAST_MEASURED else None
 
     @property
@@ -94,9 +91,9 @@ class StepTimes:
 
     @property
     def switching_cost(self) -> float:
-        """The extra time, in plain steps, that switching to a speculative step adds to the plain steps after it.
+        """The cost of starting to speculate: how much it slows the next steps without drafts, in units of such a step.
 
-        It is 0 if the latest step was already speculative.
+        The cost is 0 if the latest step was already speculative.
         """
         return (_RETURN_STEPS - self._slower_steps) * max(0.0, self._factors[_RETURN] - 1)
 

@@ -23,7 +23,7 @@ class _Entry:
     runs: Sequence[ImageRun]
     size_bytes: int
     is_shared: bool
-    """Whether any session may use the entry. An unshared entry is dropped when its last holder releases it."""
+    """Whether other sessions may reuse these image features. If not, they are dropped once no session needs them."""
 
 
 class FeatureCache:
@@ -34,7 +34,7 @@ class FeatureCache:
         self._entries: dict[bytes, _Entry] = {}
         """Entries by image digest, least recently used first."""
         self._held: dict[int, bytes] = {}
-        """The digest of the image whose features each session holds, by session number."""
+        """The digest of the image that each session is prefilling, by session number. Its features are pinned."""
         self._spare_bytes = LEAST_BYTES
         """Bytes of features that may stay cached while another image is encoded."""
 
@@ -66,7 +66,7 @@ class FeatureCache:
 
     @property
     def has_room(self) -> bool:
-        """Whether the held features leave memory for encoding another image."""
+        """Whether the image features that sessions have pinned leave enough memory to encode another image."""
         return sum(self._entries[digest].size_bytes for digest in {*self._held.values()}) <= self._spare_bytes
 
     def make_room(self) -> None:
@@ -77,7 +77,7 @@ class FeatureCache:
             self._drop_unless_held(digest)
 
     def forget_all(self) -> None:
-        """Drop all features. Features that a session holds are dropped when it releases them."""
+        """Drop all cached image features. Features that a session has pinned are dropped when it releases them."""
         for digest, entry in list(self._entries.items()):
             entry.is_shared = False
             self._drop_unless_held(digest)

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _SessionImages:
-    """A running session with images."""
+    """The progress of fetching and encoding one running session's images."""
 
     session: ScheduledSession
     adds_features: bool
@@ -40,7 +40,7 @@ class _SessionImages:
     """The session's next image without cached features. Its file has been requested from the origin."""
     file: Image | None = None
     is_due: bool = False
-    """Whether the session's prefill has reached the image `wanted`."""
+    """Whether the session's prefill is blocked at the image `wanted`, which must be encoded first."""
 
 
 class ImageEncoding:
@@ -56,7 +56,7 @@ class ImageEncoding:
         self._readers: dict[int, _SessionImages] = {}
         """The running sessions that have images, by session number."""
         self._encoding: tuple[int, Generator[None, None, None]] | None = None
-        """The session whose image is being encoded, and the remaining slices."""
+        """The session whose image is being encoded, and the generator that runs the rest of that encoding in slices."""
 
     def __bool__(self) -> bool:
         """Whether a running session has images."""
@@ -119,9 +119,9 @@ class ImageEncoding:
         return number in self._readers and self._readers[number].is_due
 
     def most_tokens(self, number: int, positions: range, *, computes: bool) -> int:
-        """How many of `positions` one step may cover without reaching a second image.
+        """How many of `positions` one prefill step may cover, given that a step may include at most one image.
 
-        If this stage `computes`, the step also stops before an image whose features are missing.
+        With `computes`, this stage runs its layers, so the step also ends before an image that is not encoded yet.
         """
         if (reader := self._readers.get(number)) is None:
             return len(positions)
@@ -131,18 +131,18 @@ class ImageEncoding:
         return min(len(positions), span_of(ahead[0]).start - positions.start) if ahead else len(positions)
 
     def encode_until(self, number: int, deadline: float, clock: Callable[[], float]) -> MeshinferError | None:
-        """Encode a session's due image until it is done or `deadline` passes. Return the error if that fails."""
+        """Run the vision encoder on a session's next image until it is done or `deadline` passes. Returns any error."""
         try:
             while self.is_due(number) and clock() < deadline:
                 self.encode(number)
         except EngineFault:
-            raise  # not a failure of the session, which continues on another device
+            raise  # a device fault ends the runner, and the session fails over to another device
         except MeshinferError as error:
             return error
         return None
 
     def encode(self, number: int) -> None:
-        """Run one slice of the vision encoder's work for a session that `is_due`.
+        """Run one slice (a tile or a layer) of the vision encoder, for a session whose prefill waits for an image.
 
         Raises:
             MeshinferError: its image cannot be encoded. The caller removes the session.

@@ -22,7 +22,7 @@ Each token id holds only 30 bits of the image's hash, so this many must match to
 
 
 def span_of(image: PromptImage) -> range:
-    """The prompt positions of an image, from the start of its first token run to the end of its last."""
+    """The range of prompt positions from an image's first feature token to its last, with any markers in between."""
     last = image.runs[-1]
     return range(image.start + image.runs[0].start, image.start + last.start + last.tokens)
 
@@ -32,7 +32,7 @@ def _runs(images: Sequence[PromptImage]) -> Iterator[tuple[int, ImageRun]]:
 
 
 def indivisible(images: Sequence[PromptImage], position: int) -> range:
-    """The bidirectional run that a cut at `position` would split, or an empty range at `position`."""
+    """The bidirectionally attending image tokens that a cut at `position` would split, or an empty range there."""
     for start, run in _runs(images):
         if run.is_bidirectional and start < position < start + run.tokens:
             return range(start, start + run.tokens)
@@ -40,7 +40,7 @@ def indivisible(images: Sequence[PromptImage], position: int) -> range:
 
 
 def hit_end(images: Sequence[PromptImage], position: int) -> int:
-    """The latest position, up to `position`, at which a cache hit or a snapshot may end."""
+    """Round `position` down to the start of an image's tokens if a cache hit or a snapshot may not end inside them."""
     for start, run in _runs(images):
         if start < position < start + (run.tokens if run.is_bidirectional else min(run.tokens, LEAST_HIT_TOKENS)):
             return start
