@@ -1,4 +1,4 @@
-"""The format of a block's file. Pure.
+"""The format of the file that stores one KV cache block. Pure.
 
     magic   length and checksum of each layer   the payloads, in the order of the layers
     8       8 + 16 bytes for each
@@ -21,11 +21,11 @@ _MAGIC = b"MIKVBLK1"
 _LAYER = struct.Struct("<Q16s")
 
 Decrypt = Callable[[int, bytes], memoryview | None]
-"""The signature of `BlockCipher.decrypt`."""
+"""A function that decrypts one layer's payload, or returns None if it is damaged (`BlockCipher.decrypt`)."""
 
 
 def encode(block: KvBlock) -> list[bytes | memoryview]:
-    """The content of the block's file, in parts. The payloads are not copied."""
+    """Serialise a KV block as a list of buffers to write in order. The payloads are not copied."""
     table = (
         _LAYER.pack(len(payload), _checksum(block.kind, block.name, layer, payload))
         for layer, payload in zip(block.layers, block.payloads, strict=True)
@@ -44,8 +44,8 @@ def decode(
 ) -> list[bytes | memoryview] | None:
     """Read the payloads of the layers `wanted` from a file with the layers `stored`. None if verification fails.
 
-    `read` takes an offset and a length. `size_bytes` is the size of the file. `decrypt` verifies a payload in place of its
-    checksum. It gets each one while that is still in the processor's cache.
+    `read` takes an offset and a length. `size_bytes` is the size of the file. If `decrypt` is given, its authentication
+    replaces the checksum. Each payload is decrypted right after it is read, while it is still in the CPU cache.
     """
     offset = len(_MAGIC) + len(stored) * _LAYER.size
     header = read(0, min(offset, size_bytes))
@@ -67,7 +67,7 @@ def decode(
 
 
 def payload_label(kind: CacheKind, name: BlockName, layer: int) -> bytes:
-    """Says where a payload belongs. Its checksum and its authentication tag cover this label."""
+    """A label of a payload's model, block and layer. Checksum and GCM tag cover it, to detect misplaced data."""
     return msgspec.json.encode((kind, name, layer))
 
 

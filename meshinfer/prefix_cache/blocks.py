@@ -34,16 +34,20 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.wire_ids import WireModelId
 
 BLOCK_TOKENS = 128
-"""Positions per block, which is part of the stored format.
+"""Tokens per KV cache block on disk. The stored format depends on this number.
 
 A failover recomputes the unfinished block, so larger blocks mean more recomputation. Smaller blocks mean more files.
 """
 
 DIGEST_BYTES = 16
 Digest = Annotated[bytes, sized(0, DIGEST_BYTES)]
-"""A plain block's digest has 32 bytes. So the index tells it apart, and no message between nodes can name it."""
+"""The hash that names a KV block.
+
+Unencrypted blocks from releases up to 0.9.0 have 32-byte digests. The index recognises them by that, and this size
+limit keeps them out of messages between nodes.
+"""
 _COMPARED_TOKENS = 256
-"""Tokens that `shared_length` compares at once."""
+"""Number of tokens that `shared_length` compares as one slice, which is faster than comparing them one by one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +83,7 @@ class BlockName:
 
 @dataclass(frozen=True, slots=True)
 class BlockSecret:
-    """What the input tokens give for reading and writing one block. It never leaves its runner."""
+    """One KV block's name and encryption key, both derived from its input tokens. The key never leaves the runner."""
 
     name: BlockName
     key: bytes = field(repr=False)
@@ -88,18 +92,18 @@ class BlockSecret:
 
 @dataclass(frozen=True, slots=True)
 class KvBlock:
-    """A block's payloads for a range of layers."""
+    """The KV cache data of one block of tokens, for a range of layers."""
 
     kind: CacheKind
     name: BlockName
     first_layer: int
     payloads: Sequence[bytes | memoryview]
-    """One payload per layer: in the engine's format, or encrypted in a store.
+    """One buffer of KV cache data per layer. It is in the engine's format in a runner, and encrypted in the store.
 
-    The engine's payload may be empty, as for a recurrent layer outside snapshots.
+    A layer's data may be empty. For example, a recurrent layer has data only in a snapshot block.
     """
     series: str = ""
-    """The id that groups successive rolling snapshots, or empty. A store keeps only the latest two of each series."""
+    """An id shared by one session's periodic snapshots, of which a store keeps the latest two; or empty."""
 
     @property
     def layers(self) -> range:
@@ -174,13 +178,13 @@ class BlockNames:
         return [*map(self.name, full), self.name(end, with_state=with_state)]
 
     def secret(self, name: BlockName) -> BlockSecret:
-        """The secret of one of this sequence's blocks."""
+        """Derive the encryption key of the block `name`, and the name of its unencrypted copy from old releases."""
         plain_name = self.name(name.end, with_state=name.with_state, is_plain=True)
         return BlockSecret(name, self._keys.link(self.tokens, name.end), plain_name)
 
 
 def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
-    """Length of the common prefix. Both must be lists, or both tuples."""
+    """The length of the common prefix of two token sequences. Both must be lists, or both must be tuples."""
     most = min(len(one), len(other))
     for start in range(0, most, _COMPARED_TOKENS):
         end = min(start + _COMPARED_TOKENS, most)

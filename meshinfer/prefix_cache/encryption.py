@@ -1,12 +1,12 @@
-"""Encrypts the payloads of a block with AES-256-GCM, under the key that its input tokens give (`blocks.py`).
+"""Encrypts KV cache blocks with AES-256-GCM, under a key that is derived from each block's input tokens (`blocks.py`).
 
     nonce (12 bytes) · ciphertext · tag (16 bytes)
 
 Each layer is encrypted alone, because stages and replicas take any range of a block's layers. The nonce is random, because
 one key serves all layers, kinds and nodes, and a block that is computed again may differ in its last bits.
 
-A KV cache has gigabytes. So both directions take one pass, into memory that is not zeroed first: `AESGCM.encrypt` and
-`bytearray` would zero it while they hold the GIL.
+A KV cache can take gigabytes. So encryption and decryption write in one pass into uninitialised memory.
+`AESGCM.encrypt` and `bytearray` would first zero that memory while they hold the GIL.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class BlockCipher:
         return encrypted
 
     def decrypt(self, layer: int, encrypted: bytes) -> memoryview | None:
-        """The engine's payload. None if `encrypted` is damaged, or belongs to another block, layer or kind."""
+        """Decrypt one layer's KV data. None if `encrypted` is damaged, or belongs to another block, layer or model."""
         if len(encrypted) < _NONCE_BYTES + _TAG_BYTES:
             return None
         nonce, rest = encrypted[:_NONCE_BYTES], memoryview(encrypted)[_NONCE_BYTES:]

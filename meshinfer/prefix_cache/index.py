@@ -26,7 +26,7 @@ from meshinfer.base.ids import ModelId
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, DIGEST_BYTES, BlockName, BlockNames, CacheKind, KvBlock
 
 SERIES_LENGTH = 2
-"""Number of rolling snapshots to keep in each series.
+"""Number of a session's periodic (rolling) state snapshots that stay on disk.
 
 The previous snapshot is needed too, because the latest may not have reached all stages or replicas.
 """
@@ -64,7 +64,7 @@ class BlockEntry:
     """The index entry for one file, which holds consecutive layers of a block. A block may span several files."""
 
     serial: int
-    """A unique number below 2**63 that increases with each new entry, even if the store's index is replaced."""
+    """The entry's id, below 2**63. It increases with each new entry, even after the store's index is replaced."""
     kind: CacheKind
     name: BlockName
     first_layer: int
@@ -178,7 +178,7 @@ class BlockIndex:
     def _continuations(
         self, key: bytes, parents: list[bytes], digests_at: Callable[[int], list[bytes]], ends: range
     ) -> list[_Continuation]:
-        """Return the child blocks of `parents` that may continue a token sequence.
+        """Find the stored blocks that directly follow one of the blocks `parents`, and so may extend a cache hit.
 
         Normally all children are returned. A system prompt, however, has a child for each request that has used it.
         With `BLOCK_TOKENS` or more children, it is faster to look up the digests for each end position in `ends`.
@@ -236,9 +236,9 @@ class BlockIndex:
         self._connection.executemany(f"UPDATE blocks SET used_at = MAX(used_at, ?) WHERE {_NAMED}", rows)  # noqa: S608 - constants
 
     def share(self, block: KvBlock) -> None:
-        """Remove an already stored copy of `block` from its snapshot series, if that is not the block's own series.
+        """If another session has stored the same snapshot as a periodic one, exempt it from that session's rotation.
 
-        The other series would otherwise delete the shared copy when it gains newer snapshots.
+        Otherwise that session's newer snapshots would delete the stored copy, which `block`'s session needs too.
         """
         query = f"UPDATE blocks SET series = '' WHERE {_NAMED} AND series NOT IN ('', ?)"  # noqa: S608 - constants
         self._connection.execute(query, (_key(block.kind), block.name.digest, block.name.with_state, block.series))
@@ -257,14 +257,14 @@ class BlockIndex:
         self.remove(serial for (serial,) in self._rows(tuple[int], query, model_id, model_digest))
 
     def hide(self, mesh_id: str) -> None:
-        """Hide all visible entries, and record that they belong to this mesh."""
+        """Hide all entries from lookups, and tag them with `mesh_id`, until this node rejoins that mesh."""
         prefix = f"/{mesh_id}/"
         for key, _, digest in self._kinds():
             if not digest.startswith("/"):
                 self._rename(key, prefix.encode() + key, prefix + digest)
 
     def reveal(self, mesh_id: str, is_cleared: Callable[[ModelId], bool]) -> None:
-        """Make a mesh's hidden entries visible. Remove a model's entries if that mesh has cleared its cache."""
+        """Undo `hide` after rejoining a mesh. Remove a model's entries if that mesh has since cleared its cache."""
         prefix = f"/{mesh_id}/"
         for key, model_id, digest in self._kinds():
             if not digest.startswith(prefix):
@@ -282,7 +282,7 @@ class BlockIndex:
         self._connection.execute(query, (new_key, new_digest, key))
 
     def shorten_series(self, block: KvBlock) -> None:
-        """Remove the older snapshots in the series of `block`, keeping the latest `SERIES_LENGTH` per layer."""
+        """Remove the older periodic snapshots of `block`'s session, keeping the latest `SERIES_LENGTH` per layer."""
         if not block.series:
             return
         stored = self._entries("kind_key = ? AND series = ?", _key(block.kind), block.series)
@@ -300,8 +300,9 @@ class BlockIndex:
     def make_room(self, block: KvBlock, capacity_bytes: int, used_at: float) -> bool:
         """Evict blocks until `block` fits, and return whether it does. On False, the caller must roll back.
 
-        Blocks used after `used_at` are never evicted, and neither are the ancestors of `block`. Nothing is evicted for
-        a block whose parent is missing. If a chain is larger than the store, its beginning therefore stays cached.
+        Blocks used after `used_at` are never evicted, and neither are the blocks that precede `block` in its sequence.
+        Nothing is evicted if the preceding block is missing. So if a conversation is larger than the store, its
+        beginning stays cached.
         """
         self.shorten_series(block)
         limit_bytes = capacity_bytes - block.size_bytes
@@ -314,7 +315,7 @@ class BlockIndex:
     def shrink(self, limit_bytes: int, spared: KvBlock | None = None, used_at: float = math.inf) -> bool:
         """Evict blocks down to `limit_bytes`, and return whether that size was reached.
 
-        The chain of `spared` and blocks used after `used_at` are never evicted.
+        Blocks used after `used_at` are never evicted, and neither are `spared` and the blocks that precede it.
         """
         leaves = self._leaves(spared)
         while self.size_bytes() > limit_bytes:
@@ -332,15 +333,15 @@ class BlockIndex:
             self.remove([leaf.serial])
 
     def _leaves(self, spared: KvBlock | None) -> Iterator[BlockEntry]:
-        """Yield the evictable leaf blocks, least recently used first. The caller must remove each before continuing."""
+        """Yield the blocks that no other block continues, least recently used first. The caller must remove each."""
         allowed = f"NOT (kind_key = ? AND digest IN (?, ?)) AND {_IS_LEAF}"
         chain = (_key(spared.kind), spared.name.parent, spared.name.digest) if spared else (b"", b"", b"")
         seen: set[int] = set()
         while leaves := self._entries(f"{allowed} ORDER BY used_at, end_position DESC LIMIT 1", *chain):
             if not (keys := self._rows(tuple[bytes], "SELECT kind_key FROM blocks WHERE serial = ?", leaves[0].serial)):
                 raise DamagedIndex("a listed block is missing")
-            # Walk up the chain: yield the parent next if it has become a leaf and was not used more recently. Repeating
-            # the full search for each block would take quadratic time.
+            # Evict backwards along the conversation: yield the preceding block next if nothing continues it any more,
+            # and it was not used more recently. Repeating the full search for each block would take quadratic time.
             while leaves:
                 leaf = leaves[0]
                 if leaf.serial in seen:

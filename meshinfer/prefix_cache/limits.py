@@ -28,5 +28,5 @@ def default_max_bytes(disk_bytes: int) -> int:
 
 
 def reserve_bytes(disk_bytes: int) -> int:
-    """The free space that the cache leaves to other programs."""
+    """The free disk space that the prefix cache always leaves for other programs."""
     return min(max(disk_bytes // 50, GIB), 10 * GIB)

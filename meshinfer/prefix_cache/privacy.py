@@ -53,10 +53,7 @@ class CacheReport:
     freed_bytes: Count = 0
     """Bytes freed when the cache was last cleared."""
     replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = ()
-    """The current state of the node's cache replicas.
-
-    The node's card has the same reports, but up to 4 s late.
-    """
+    """How up to date this node's replicas of other seats' KV caches are. The same reports on its card lag up to 4 s."""
 
 
 def report_json(report: CacheReport, *, has_cleared: bool) -> dict[str, Any]:
@@ -76,7 +73,7 @@ class _Stored:
     mesh_id: str
     rules: CacheRules
     spares_results: bool = False
-    """False in the files of release 0.9.0 and earlier, whose clears also deleted files and batches."""
+    """False if release 0.9.0 or earlier saved the rules. Its `cache clear` also deleted uploads and batches."""
 
 
 class CachePrivacy:
@@ -98,7 +95,7 @@ class CachePrivacy:
         stored = self._read(self._path)
         self._mesh_id = mesh_id or stored.mesh_id
         self.rules = stored.rules if stored.mesh_id in {"", self._mesh_id, *earlier_ids} else CacheRules()
-        """The mesh-wide cache rules. They are updated only after they have been applied to the store."""
+        """The mesh-wide on/off switch and clear times. They change only after the store has been updated to match."""
         self._freed_bytes = 0
 
     @property
@@ -128,7 +125,7 @@ class CachePrivacy:
     def adopt(self, other: CacheRules, *, keeps_hidden: bool = False) -> list[str]:
         """Merge `other` into the node's rules and apply the result. Returns the ids of the models that were cleared.
 
-        With `keeps_hidden`, a clear spares the blocks of other meshes.
+        With `keeps_hidden`, a clear spares the blocks that this node keeps from meshes that it has left.
         """
         rules = self.rules.merged(other)
         if rules == self.rules:
@@ -147,7 +144,7 @@ class CachePrivacy:
         return cleared
 
     def restore(self, directory: Path, mesh_ids: tuple[str, ...]) -> list[str]:
-        """Restore the cache rules that were saved in `directory` for a mesh, and reveal that mesh's hidden blocks.
+        """On rejoining a mesh, restore its cache rules from `directory`, and make its KV blocks usable again.
 
         The directory is named after one of `mesh_ids`. A model's blocks are deleted instead if its cache was cleared
         after the rules were saved. Returns the same as `adopt`.
@@ -170,7 +167,7 @@ class CachePrivacy:
     def _read(path: Path) -> _Stored:
         def switched_off(error: Exception) -> _Stored:
             log.warning("%s cannot be read, so the prefix cache on disk counts as off: %s", path, error)
-            # `switch=1` means "off" with the oldest possible stamp, so any setting from the mesh overrides it.
+            # `switch=1` means "off" with the oldest possible timestamp, so any setting from the mesh overrides it.
             return _Stored("", CacheRules(switch=1))
 
         stored = read_state(path, _Stored, on_damage=switched_off) or _Stored("", CacheRules())

@@ -63,7 +63,7 @@ OpenFile = tuple[Callable[[int, int], bytes], int]
 
 @dataclass(frozen=True, slots=True)
 class StoreState:
-    """The content of `store.json`: the state that survives when the index is replaced."""
+    """The block store's limits and clear times, saved in `store.json`. They survive when the index is replaced."""
 
     limits: CacheLimits = field(default_factory=CacheLimits)
     cleared_at: dict[str, float] = field(default_factory=dict[str, float])
@@ -72,7 +72,7 @@ class StoreState:
 
 
 class StoreGeneration(Protocol):
-    """One generation of a block store: an index and its block files. Methods raise OSError and sqlite3.Error."""
+    """A block store's index and block files, replaced together if damaged. Methods raise OSError or sqlite3.Error."""
 
     is_damaged: bool
 
@@ -89,7 +89,7 @@ class StoreGeneration(Protocol):
 
 
 class Storage(Protocol):
-    """The backend that holds a block store's state and generations. Methods raise OSError and sqlite3.Error."""
+    """Keeps a block store's settings, index and files on disk or in memory. Methods raise OSError or sqlite3.Error."""
 
     def state(self) -> StoreState: ...
     def update(self, change: Callable[[StoreState], StoreState]) -> None: ...
@@ -100,15 +100,15 @@ class Storage(Protocol):
         ...
 
     def current(self) -> StoreGeneration | None:
-        """The current generation, if any. Never waits for a writer and creates nothing."""
+        """The store's current index and block files, or None. Never waits for a writer, and creates nothing."""
         ...
 
     def writable(self) -> StoreGeneration | None:
-        """The current generation, or a new one if that is unusable. None if the cache is off."""
+        """The store's current index and block files, created afresh if missing or damaged. None if the cache is off."""
         ...
 
     def sweep(self) -> None:
-        """Delete all old generations of the store, and the current one too if it is unusable."""
+        """Delete all replaced indexes with their block files, and the current index too if it is damaged."""
         ...
 
     def space(self) -> tuple[int, int]:
@@ -123,9 +123,9 @@ class DiskStorage:
         self._directory = directory
         self._state_path = directory / "store.json"
         self._known: tuple[object, StoreState, _DiskGeneration | None] = (None, StoreState(), None)
-        """The cached file status of `store.json`, its parsed content, and the generation that it names."""
+        """A cache of `store.json`: its file status, its parsed content, and the index directory that it names."""
         self._loading = threading.Lock()
-        """Guards `_known`, so that all threads share one object per generation."""
+        """Guards `_known`, so that all threads share one `_DiskGeneration` object for each index."""
         self._was_recorded = False
 
     def state(self) -> StoreState:
@@ -249,7 +249,7 @@ class _DiskGeneration:
         os.close(create_private(self.index))  # SQLite gives its other files the same mode
         with closing(self._connect()) as connection:
             connection.execute("PRAGMA journal_mode = WAL")  # readers never wait for a writer
-            create_tables(connection, time.time_ns() // 1000)  # start above the serials of earlier generations
+            create_tables(connection, time.time_ns() // 1000)  # ids must exceed those of any replaced index
 
     @contextmanager
     def connection(self) -> Generator[sqlite3.Connection]:
@@ -297,7 +297,7 @@ class _DiskGeneration:
 
 
 class MemoryStorage:
-    """An in-memory `Storage` for simulations, which also serves as its own single `StoreGeneration`."""
+    """An in-memory `Storage` for simulations. Its index is never replaced, so it is also its own `StoreGeneration`."""
 
     def __init__(self) -> None:
         self.is_damaged = False

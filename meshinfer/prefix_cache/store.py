@@ -63,14 +63,14 @@ class BlockStore:
 
     @classmethod
     def switched_off(cls) -> BlockStore:
-        """A store that touches no disk and keeps nothing."""
+        """A disabled block store, which never accesses the disk and refuses every block."""
         store = cls(None)
         store.set_limits(CacheLimits(enabled=False))
         return store
 
     @property
     def generation(self) -> str:
-        """The name of the current generation. It changes when the index is replaced, which discards all entries."""
+        """The id of the store's current index. It changes when the index is replaced, which discards all entries."""
         with self._tolerant():
             return self._storage.state().generation
         return ""
@@ -84,7 +84,7 @@ class BlockStore:
     def set_limits(self, limits: CacheLimits) -> None:
         """Set the limits for all processes, and delete what exceeds them: everything, if the cache is off."""
         if self.limits.enabled and not limits.enabled:
-            self.clear()  # clear first, because the limits cannot be saved on a full disk
+            self.clear()  # free space first, because a full disk could not save the new limits
         with self._tolerant():
             self._unrecorded = limits
             self._storage.update(lambda state: replace(state, limits=limits))
@@ -146,7 +146,7 @@ class BlockStore:
         return False
 
     def find(self, kind: CacheKind, name: BlockName) -> list[BlockEntry]:
-        """The entries that hold layers of a block."""
+        """The index entries of a block: one for each file that holds some of its layers."""
         with self._tolerant(), self._reading() as index:
             return index.find(kind, name)
         return []
@@ -156,8 +156,9 @@ class BlockStore:
     ) -> list[int]:
         """Return the prefix lengths of a token sequence that can be restored for all `layers`, in ascending order.
 
-        A prefix may end in a partial block. Its last block must be a snapshot if `with_state` is set, and no snapshot
-        otherwise. `with_plain` also counts plain blocks, which this node's runners can read, but no peer can fetch.
+        A prefix may end in a partial block. With `with_state`, its last block must include a state snapshot; otherwise
+        it must not. `with_plain` also counts unencrypted blocks from old releases, which this node's runners can read
+        but no peer can fetch.
         """
         with self._tolerant(), self._reading() as index:
             return index.ends(kind, layers, names, with_state=with_state, with_plain=with_plain)
@@ -252,12 +253,12 @@ class BlockStore:
         return freed_bytes
 
     def hide(self, mesh_id: str) -> None:
-        """Hide all visible blocks until `reveal` is called with this id. If that fails, all blocks are deleted."""
+        """On changing meshes, hide all blocks until `reveal` is called with the old mesh's id, or else delete them."""
         with self._tolerant(), self._deleting(self._current(), even_if_busy=True) as index:
             index.hide(mesh_id)
 
     def reveal(self, mesh_id: str, is_cleared: Callable[[ModelId], bool]) -> None:
-        """Make a mesh's hidden blocks visible. Delete a model's blocks if that mesh has cleared its cache meanwhile."""
+        """On rejoining a mesh, undo `hide`. Delete a model's blocks if that mesh has since cleared its cache."""
         with self._tolerant():
             with self._deleting(generation := self._current(), even_if_busy=True) as index:
                 index.reveal(mesh_id, is_cleared)
@@ -292,7 +293,7 @@ class BlockStore:
             self._storage.sweep()
 
     def close(self) -> None:
-        """Close the index. A later call opens it again."""
+        """Close the SQLite connections. The next use of the store reopens them."""
         self._storage.close()
 
     def _add(self, generation: StoreGeneration, block: KvBlock, used_at: float | None, cleared_at: float) -> bool:
@@ -306,8 +307,8 @@ class BlockStore:
             generation.write(temporary, block_file.encode(block))
             with self._writing(generation) as index:
                 if self._storage.current() is not generation or self.cleared_at(block.kind.model_id) != cleared_at:
-                    raise _Unavailable  # switched off or cleared meanwhile
-                if index.missing(block.kind, block.name, block.layers):  # another writer may have been faster
+                    raise _Unavailable  # the cache was switched off or cleared while the file was being written
+                if index.missing(block.kind, block.name, block.layers):  # another writer may have stored it
                     if not index.make_room(block, capacity_bytes, evicts_until):
                         raise _Unavailable
                     generation.rename(temporary, _file_name(index.add(block, self._time_of(used_at))))
@@ -375,12 +376,12 @@ class BlockStore:
         with _transaction(generation, WRITE_WAIT_MS, "BEGIN IMMEDIATE") as index:
             yield index
         for serial in index.removed:
-            with suppress(OSError):  # the next sweep tries again
+            with suppress(OSError):  # if the file cannot be deleted now, `_sweep` deletes it later
                 generation.remove(_file_name(serial))
 
     @contextmanager
     def _deleting(self, generation: StoreGeneration, *, even_if_busy: bool = False) -> Generator[BlockIndex]:
-        """A write transaction for deletions, which discards the whole generation if the index cannot be changed.
+        """A write transaction for deletions. If the index cannot be changed, the whole cache is deleted instead.
 
         On a full disk, SQLite cannot even delete rows.
         """
@@ -419,7 +420,7 @@ def _transaction(generation: StoreGeneration, wait_ms: int, begin: str) -> Gener
     try:
         with generation.connection() as connection:
             connection.execute(f"PRAGMA busy_timeout = {wait_ms}")
-            connection.execute("PRAGMA synchronous = NORMAL")  # a power cut may lose the last changes
+            connection.execute("PRAGMA synchronous = NORMAL")  # a power cut may lose the last commits
             # Overwrite deleted rows, because a block's digest lets an attacker confirm a guessed prompt.
             connection.execute("PRAGMA secure_delete = ON")
             connection.execute(begin)
