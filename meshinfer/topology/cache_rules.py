@@ -18,7 +18,7 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.wire_ids import OptionalModelId
 
 Stamp = Annotated[int, between(0, 2**63 - 1)]
-"""Unix time in milliseconds, raised where necessary to exceed the mesh's existing stamps."""
+"""A timestamp in Unix milliseconds. If clocks differ, it is raised to exceed the mesh's earlier timestamps."""
 
 ALL_MODELS = ""
 MOST_CLEARS = 32
@@ -36,7 +36,7 @@ class CacheRules:
     clears: Annotated[tuple[tuple[OptionalModelId, Stamp], ...], sized(0, MOST_CLEARS)] = ()
     """When each model's cache was last cleared: `ALL_MODELS` first, then single models, newest first."""
     erased_at: Stamp = 0
-    """The latest clear of `ALL_MODELS` by release 0.9.0 or earlier, which also deleted the files and batches.
+    """When release 0.9.0 or earlier last cleared the whole cache, which then also deleted uploaded files and batches.
 
     A laptop that was away may still have copies of those files and batches.
     """
@@ -69,9 +69,6 @@ class CacheRules:
         )
 
     def clears_since(self, earlier: CacheRules) -> list[str]:
-        """The ids of the models whose caches were cleared since the rules `earlier`.
-
-        The list may include `ALL_MODELS`.
-        """
+        """The ids of the models whose caches were cleared since the rules `earlier`. One may be `ALL_MODELS`."""
         before = dict(earlier.clears)
         return [model_id for model_id, stamp in self.clears if stamp > before.get(model_id, 0)]

@@ -38,7 +38,7 @@ Epoch = Annotated[int, between(0, LAST_EPOCH)]
 ShortText = Annotated[str, sized(0, 128)]
 
 SLOWDOWN_STEP = 0.25
-"""The step to which `NodeCard.slowdown` is rounded. Smaller changes are short-lived, and must not affect plans."""
+"""`NodeCard.slowdown` is rounded to multiples of this, so that brief changes in CPU load do not change placements."""
 
 SeatState = Literal["leased", "loading", "linking", "ready", "cut", "failed"]
 """
@@ -71,10 +71,7 @@ class SeatReport:
     """Smoothed time of one decode step in this stage. 0 before the first step."""
     error: Annotated[str, sized(0, 512)] = ""
     error_code: Annotated[str, sized(0, 32)] = ""
-    """The `MeshinferError.code` of the seat's failure.
-
-    Some codes, such as `corrupt_model`, mean that a retry is useless.
-    """
+    """The `MeshinferError.code` of the seat's failure. Some codes, such as `corrupt_model`, rule out a retry."""
     peak_engine_bytes: Count = 0
     """Highest `resident_bytes` since the runner started, loading included."""
     peak_process_bytes: Count = 0
@@ -97,11 +94,11 @@ class SeatReport:
 
     @property
     def substance(self) -> SeatReport:
-        """The report without counters, and with progress rounded to 10 %. Any change in this form is announced at once.
+        """The report without counters, and with progress rounded to 10 %. A change in this value is gossiped at once.
 
-        Counters wait for the node's next announcement, up to 4 s later. The seats of a superseded placement watch each
-        other's `sessions` counter (`node.instances`), so they may disagree for that long on whether the last session
-        has ended.
+        A changed counter is gossiped only with the next periodic announcement, up to 4 s later. The seats of a replaced
+        placement use each other's `sessions` counter to decide when to stop (`node.instances`), so they may disagree
+        for that long.
         """
         return replace(
             self,
@@ -144,7 +141,7 @@ class HeldPart:
     rank: Annotated[int, between(0, 63)] = 0
     ranks: Annotated[int, between(1, 64)] = 1
     is_share: bool = False
-    """Whether a user pulled this part with `--spread`."""
+    """Whether these layers are this node's share of a model that a user pulled with `--spread`."""
 
     def has_rank(self, rank: int, ranks: int) -> bool:
         """Whether this part includes the weights that rank `rank` of a tensor group of `ranks` needs."""
@@ -156,7 +153,7 @@ class HeldPart:
 
 
 Lineage = Annotated[str, sized(0, 6)]
-"""Identifies a model's source (`models.lineage`). Empty if the model's manifest does not record it."""
+"""Identifies where a model came from, to tell equally named models apart (`models.lineage`). Empty if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +170,7 @@ class ModelVersion:
     """Whether the node's copy is kept in sync with another program's model store, such as Ollama's."""
     lineage: Lineage = ""
     keeps_name: bool = False
-    """Whether the model was renamed after an id clash, but this node still resolves the original id to it."""
+    """Whether the model was renamed because another model had the same id. On this node, the old id still means it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +179,7 @@ class TransferReport:
 
     model_id: WireModelId
     step: ShortText
-    """For display: `downloading owner/name, 3 of 9 files`."""
+    """The transfer's current activity as shown to users, such as `downloading owner/name, 3 of 9 files`."""
     done_bytes: Count
     total_bytes: Count
     """Total size of the transfer, or 0 if unknown."""
@@ -195,14 +192,14 @@ class TransferReport:
 class BackupReport:
     """Describes another node's seat that this node would take over on failover.
 
-    This node holds the second copy of the seat's data (`planning.failover.replicas`).
+    This node keeps a replica of the seat's layer files and KV cache (`planning.failover.replicas`).
     """
 
     instance_id: WireInstanceId
     model_id: WireModelId
     seat: Seat
     standby: Seat | None = None
-    """The seat of this node's standby runner for the same layers, if any. Its memory is not reserved."""
+    """The seat of the runner that preloads these layers here for a failover, if any. Its memory is not reserved."""
     is_loaded: bool = False
     """Whether the standby runner has loaded its layers and is ready to take over."""
     uses_blocks: bool = False
@@ -219,9 +216,9 @@ class BackupReport:
     """Whether failover is impossible, because the remaining nodes could not run the model. If so, nothing is copied."""
     chunk_tokens: Annotated[int, between(0, 65536)] = 0
     shrinks_chunks: bool = False
-    """The value of `Placement.shrinks_chunks` for the standby.
+    """Whether the standby runner needs smaller prefill chunks as the context grows (`Placement.shrinks_chunks`).
 
-    With `chunk_tokens`, it limits a shared prefill's chunks.
+    Together with `chunk_tokens`, this limits the chunks when the standby helps with a shared prefill.
     """
 
 
@@ -246,7 +243,7 @@ class DiskUse:
     layer_bytes: Count = 0
     """Disk space taken by partial models: the layers that this node runs, and the layers of unloaded models."""
     spare_bytes: Count = 0
-    """Disk space taken by spare copies of layers that other nodes run."""
+    """Disk space taken by copies of layers that other nodes run, which are kept for a failover."""
     cache_bytes: Count = 0
     """Disk space taken by the node's own prefix cache, excluding `replica_bytes`."""
     replica_bytes: Count = 0
@@ -269,7 +266,7 @@ class RequestSizes:
 
 
 MAX_CLAIMS = 8
-"""Maximum number of `MemoryClaim`s on a card, and of `holders` in each. With the longest ids, they take 14 KiB."""
+"""Maximum number of memory claims on a card, and of `holders` in each claim. Together they take at most 14 KiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,14 +275,14 @@ class MemoryClaim:
 
     model_id: OptionalModelId
     holders: Annotated[tuple[WireModelId, ...], sized(0, MAX_CLAIMS)] = ()
-    """The busy models that have the memory. Empty if only idle ones were evicted."""
+    """The busy models that occupy the needed memory. Empty if evicting idle models was enough."""
     urgency: Annotated[int, between(-8, 8)] = 0
-    """The `priority_class` of the requests."""
+    """The priority class of the waiting requests (`wire.records.priority_class`). A lower number is more urgent."""
     rank: Annotated[int, between(-8, 8)] = 0
-    """The effective priority: `urgency`, or a lower number after a long wait. The lower number gets the memory."""
+    """The claim's priority after aging: `urgency`, lowered after a long wait. The lowest rank gets the memory."""
     is_guest: bool = False
     respects_turns: bool = True
-    """False for the owner's explicit load, which does not wait for the end of another model's time slice."""
+    """Whether the claim waits for the end of the other model's time slice. False for an explicit load command."""
 
 
 MAX_MODEL_FAULTS = 32
@@ -293,18 +290,18 @@ MAX_MODEL_FAULTS = 32
 
 @dataclass(frozen=True, slots=True)
 class ModelFault:
-    """A GPU of the node computes one model wrongly (`machine.layer_checks`)."""
+    """Records that one of the node's GPUs gives wrong results for one model (`machine.layer_checks`)."""
 
     model_digest: ShortText
     device_id: ShortText
-    """One of llama.cpp's devices, or empty for MLX's GPU."""
+    """The faulty GPU: a llama.cpp device id such as `Vulkan0`, or empty for the GPU that MLX uses."""
     what: Annotated[str, sized(0, 640)] = field(default="", compare=False)
     """A description of the fault for the user. To keep the card small, only its first few faults have one."""
     do: Annotated[str, sized(0, 320)] = field(default="", compare=False)
 
 
 Pace = Literal["prompt", "stalled", "overloaded"]
-"""Whether a node's timers fire on time (`mesh.standstills`). `stalled`: it was just frozen or suspended."""
+"""A node's responsiveness, judged by how late its timers fire (`mesh.standstills`). `stalled`: it was just frozen."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -327,19 +324,20 @@ class NodeCard:
     memory_usable_bytes: Count
     """Memory that all runners together may use: what the machine has available, or the operator's lower limit."""
     memory_promised_bytes: Count
-    """Memory of all leased and loaded seats. The rest of `memory_usable_bytes` is free."""
+    """Memory reserved for this node's seats, loaded or not. The rest of `memory_usable_bytes` is free."""
     runner_overhead_bytes: Count
     """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
     computes_float32: bool
-    """The engine computes in float32: activations take 4 bytes per element. For the device, see `is_cpu`."""
+    """Whether the node's engine computes in float32, so that activations take 4 bytes per element. See `is_cpu`."""
     load: Annotated[float, finite(0)]
-    """Share of all cores' time that programs other than this node's agent and runners use, smoothed over half a minute.
-    Not the system's load average: that includes the runners, and counts a process that waits briefly like one that
-    computes."""
+    """The share of all cores' time that programs other than meshinfer use, smoothed over half a minute.
+
+    The system's load average would not do: it includes the runners, and counts briefly waiting processes as computing.
+    """
     models: Annotated[tuple[HeldModel, ...], sized(0, 64)] = ()
     """The complete models in the node's store.
 
-    The length limit applies only on the wire. Further entries are sent in `Announcement.more_models`.
+    Gossip carries at most 64 in this field, and the rest in `Announcement.more_models`.
     """
     seats: Annotated[tuple[SeatReport, ...], sized(0, 64)] = ()
     placements: Annotated[tuple[Placement, ...], sized(0, 64)] = ()
@@ -355,13 +353,13 @@ class NodeCard:
     draining: bool = False
     """The node is about to leave: it serves its seats until other nodes take them over, and accepts no new ones."""
     blocked: Annotated[tuple[WireNodeId, ...], sized(0, 16)] = ()
-    """Nodes whose agent is reachable but whose runners recently did not answer when this node dialled them. Sorted."""
+    """The nodes whose agents this node can reach, but whose runners' ports recently did not answer. Sorted by id."""
     keeps_weights: bool = False
     """Whether the engine keeps float weights in their stored type even though it computes in float32."""
     parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """The models of which the node stores only some layers. They are not listed in `models`."""
     mlx_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
-    """The MLX channel types that tensor groups may use on this node. Being unencrypted, they require `--trust-lan`."""
+    """MLX's own transports that tensor parallelism may use here. They are unencrypted, so they need `--trust-lan`."""
     transfers: Annotated[tuple[TransferReport, ...], sized(0, 16)] = ()
     keep_alive_seconds: Annotated[float, finite(0)] = 0.0
     """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
@@ -372,9 +370,9 @@ class NodeCard:
     rank_parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """The partial models of which the node stores only the shards for some ranks of a tensor group."""
     versions: Annotated[tuple[ModelVersion, ...], sized(0, 64)] = ()
-    """Model versions, which decide which copy supersedes another. Omits models whose manifest has no time."""
+    """The version of each stored model, to find the newest copy in the mesh. Omits models without a pull time."""
     main_node_id: ShortText = ""
-    """For the node of an additional GPU, the main node that started it. The two share a disk and fail together."""
+    """If this node serves a machine's extra GPU, the id of the main node there. Both share a disk and fail together."""
     engines: Annotated[tuple[EngineName, ...], sized(0, 8)] = (DEFAULT_ENGINE,)
     """The engines that the node's runners can use."""
     extras: Annotated[tuple[ShortText, ...], sized(0, 8)] = ()
@@ -384,7 +382,7 @@ class NodeCard:
     devices: Annotated[tuple[Device, ...], sized(0, MAX_DEVICES)] = ()
     """The devices that llama.cpp may use, the CPU first. Each GPU is listed once. Empty without that engine."""
     pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = ()
-    """The node's memory pools other than the main one (`topology.devices`). Their reservations are in `seats`."""
+    """The node's memory outside MLX's device, such as other GPUs (`topology.devices`). `seats` lists its use."""
     disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
     disk_total_bytes: Count = 0
@@ -394,7 +392,7 @@ class NodeCard:
     backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] = ()
     """The seats of other nodes that this node would take over."""
     helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = None
-    """The helper runners that this node keeps only for other nodes' shared prefills.
+    """The runners that this node keeps loaded only to compute layers of other nodes' prompts (shared prefill).
 
     Each runner's seat is in `BackupReport.standby`. None if the setting `shared_prefill` is off.
     """
@@ -404,7 +402,7 @@ class NodeCard:
     stores_cache: bool = False
     """Whether the on-disk prefix cache is enabled for both this node and the mesh."""
     cache_rules: CacheRules = field(default=CacheRules())
-    """The prefix cache rules that the node has applied.
+    """The prefix cache's mesh-wide on/off switch and clear times, as far as this node has applied them.
 
     Blocks pass only between nodes with equal rules, so that cleared blocks cannot come back.
     """
@@ -413,14 +411,14 @@ class NodeCard:
     device_faults: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = ()
     """For each device that is not used because it has failed: what happened, and what to do."""
     model_records: ShortText = ""
-    """A digest of the node's model records (`wire.model_records`); empty if it has none."""
+    """A digest of the node's replicated records (`wire.model_records`), to detect differences. Empty if none."""
     takes_copies: bool = False
     """Whether the node can start and unload extra instances of a language model, which serve parallel requests.
 
     False if `instances_per_model` is 1.
     """
     paused: bool = False
-    """Whether the node is paused: it is `draining`, but stays in the mesh and serves its own clients."""
+    """Whether a user has paused the node. It hands over its layers, but stays in the mesh and serves its API."""
     disk_use: DiskUse | None = None
     """The node's disk usage by purpose. None until it is counted."""
     gpu_interruptions: Count = 0
@@ -429,13 +427,13 @@ class NodeCard:
     Each interruption halves the prefill chunk size of the instances that use this node.
     """
     idle_ram_bytes: Count = 0
-    """On a node with a discrete GPU, the RAM that llama.cpp could have used at the agent's start."""
+    """On a node with a discrete GPU: the RAM that was available to llama.cpp when the agent started."""
     prefill_chunk_tokens: Annotated[int, between(1, 65536)] = PREFILL_CHUNK_TOKENS
     """The node's configured prefill chunk size."""
     speculates: bool = True
-    """The node's setting `speculative_decoding`."""
+    """Whether the node's setting `speculative_decoding` is on."""
     fails_over_to_disk: bool = True
-    """The node's setting `failover_to_disk`."""
+    """Whether a failover may make this node read experts from disk if memory is short (setting `failover_to_disk`)."""
     compute_capability: Annotated[float, finite(0)] = 0.0
     """CUDA compute capability of MLX's GPU. 0 without an NVIDIA GPU, or if unknown."""
     idle_gpu_bytes: Count | None = None
@@ -444,11 +442,11 @@ class NodeCard:
     0: the GPU shares the RAM. None: there is no such GPU.
     """
     expert_cache_bytes: Count = 0
-    """The node's setting `expert_cache_size`."""
+    """The GPU memory in which llama.cpp may cache experts that are held in RAM (setting `expert_cache_size`)."""
     warning_topic: Annotated[str, sized(0, 64)] = ""
-    """What `warning` is about (`wire.warning_topics`)."""
+    """The category of `warning`, such as `firewall`, for code that reacts to it (`wire.warning_topics`)."""
     is_idle: bool = False
-    """Whether the node has had no work of its own for a while. A mesh of idle nodes is dormant (`node.dormancy`)."""
+    """Whether the node has had no work for a while. If all nodes are idle, they gossip rarely (`node.dormancy`)."""
     is_dormant: bool = False
     """Whether the node gossips its card only rarely, so that its memory figures may be stale."""
     claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()
@@ -489,9 +487,7 @@ class NodeCard:
 
     @property
     def lacks_fused_prefill(self) -> bool:
-        """Whether MLX lacks fused prefill attention on this GPU. cuDNN requires Ampere, which rules out GTX 16 and RTX
-        20.
-        """
+        """Whether MLX lacks fused prefill attention on this GPU: cuDNN needs Ampere, so not on GTX 16 or RTX 20."""
         return self.has_discrete_gpu and 0 < self.compute_capability < 8
 
     @property
@@ -510,7 +506,7 @@ class NodeCard:
 
     @property
     def substance(self) -> NodeCard:
-        """The card without its frequently changing fields. Any change in this form is announced at once.
+        """The card without its frequently changing fields. A change in this value is gossiped at once.
 
         It omits counters, load, coordinate, transfers, replicas, request sizes and disk space.
         """
@@ -546,7 +542,7 @@ class NodeCard:
     def gpus_in_use(self) -> set[str]:
         """The GPUs on which this node has llama.cpp layers loaded.
 
-        Cut seats and standbys count too, although they reserve no memory.
+        Layers that are loaded only in case of a failover count too, although no memory is reserved for them.
         """
         own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
         standbys = (each.standby for each in (*self.backups, *(self.helps or ())) if each.standby)
@@ -559,7 +555,7 @@ class NodeCard:
         return next((each.usable_bytes for each in self.pools if each.pool == pool), 0)
 
     def free_bytes(self, pool: str) -> int:
-        """Memory of a pool that is not promised."""
+        """The memory in a pool (the RAM or one GPU) that no seat has reserved."""
         if pool == MAIN_POOL:
             return self.memory_free_bytes
         promised = sum(size for seat in self.seats for each, size in seat.pool_bytes if each == pool)
@@ -584,11 +580,11 @@ class NodeCard:
 
     @property
     def emptied(self) -> NodeCard:
-        """The card with the memory of all seats counted as free."""
+        """A copy of the card as if all of the node's models were unloaded, so that their memory counts as free."""
         return reduce(NodeCard.with_freed, {seat.instance_id for seat in self.seats}, self)
 
     def with_freed(self, instance_id: str) -> NodeCard:
-        """Return the card as if an instance were unloaded: its memory in all pools and its layers' disk space are free."""
+        """A copy of the card as if one instance were unloaded, with its memory and its layers' disk space free."""
         own = [seat for seat in self.seats if seat.instance_id == instance_id]
         freed = sum(seat.promised_bytes for seat in own)
         card = replace(self, memory_promised_bytes=max(0, self.memory_promised_bytes - freed)) if freed else self

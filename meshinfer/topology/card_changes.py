@@ -32,7 +32,7 @@ from meshinfer.topology.speed import KindSpeed
 class CardChanges(TypedDict, total=False):
     """The keyword arguments of an update of this node's `NodeCard`, which describes each field."""
 
-    # agent
+    # Written by `agent.main`
     api_url: str
     # Written by `agent.card`
     name: str
@@ -43,7 +43,7 @@ class CardChanges(TypedDict, total=False):
     versions: tuple[ModelVersion, ...]
     transfers: tuple[TransferReport, ...]
     extras: tuple[str, ...]
-    disk_free_bytes: int | None  # `mesh.own_card` adjusts it when `placements` change
+    disk_free_bytes: int | None  # also adjusted by `mesh.own_card` when `placements` change
     # Written by `mesh.mesh`
     addresses: tuple[str, ...]
     leaving: bool

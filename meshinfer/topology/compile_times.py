@@ -11,13 +11,13 @@ MLX compiles each kernel on first use, in about 2 s, and one step may need twent
 detection of a step that hangs; it does not delay the detection of a dead or frozen process.
 """
 GPU_FIRST_USE_SECONDS = 300.0
-"""Extra time allowed for loading, and for the first step of each shape, with CUDA or llama.cpp's GPUs.
+"""Extra timeout for loading, and for the first step with each tensor shape, on CUDA or llama.cpp's GPUs.
 
 Such a step may compile many kernels. An RTX 50 even compiles llama.cpp's from PTX, reportedly for a minute with a
 small model. Raising it delays the detection of a first step that hangs; a request ends after 600 s without progress.
 """
 _METAL_FIRST_USE_SECONDS = 15.0
-"""Extra time for the first step of each shape with MLX on a Mac, which compiles only fused kernels from source."""
+"""Extra timeout for the first step with each tensor shape on a Mac. There, MLX compiles only its fused kernels."""
 
 
 def step_compile_seconds(node: NodeCard) -> float:

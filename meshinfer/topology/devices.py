@@ -24,7 +24,7 @@ RAM_POOL: Final = "RAM"
 """The id of the RAM pool on a node whose main pool is GPU memory."""
 CPU_DEVICE: Final = "CPU"
 MAX_DEVICES: Final = 9
-"""Maximum devices per node: the CPU and eight GPUs. With all their speeds, they take 30 KB of a card."""
+"""Maximum devices per node: the CPU and eight GPUs. With their measured speeds, they add 30 KB to the node's card."""
 
 PoolBytes = Annotated[tuple[tuple[PoolId, Bytes], ...], sized(0, MAX_DEVICES)]
 """Pairs of pool id and size in bytes for the memory pools other than the main one, sorted by id."""
@@ -32,21 +32,21 @@ PoolBytes = Annotated[tuple[tuple[PoolId, Bytes], ...], sized(0, MAX_DEVICES)]
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """The CPU or a GPU, as llama.cpp finds it."""
+    """A compute device that llama.cpp has detected: the CPU or a GPU."""
 
     device_id: Annotated[str, sized(1, 64)]
     """llama.cpp's name for the device: `CPU`, `Vulkan0`, `CUDA1`, `ROCm0`, `MTL0`."""
     name: Annotated[str, sized(0, 128)]
-    """For display: `AMD Radeon RX 7800 XT`."""
+    """The device's product name, as shown to users, such as `AMD Radeon RX 7800 XT`."""
     backend: Annotated[str, sized(0, 32)]
     """The llama.cpp backend that drives the device, such as `CPU`, `Vulkan`, `CUDA`, `ROCm` or `Metal`."""
     memory_bytes: Bytes
     """The most memory that the device can address. An integrated GPU may be limited to a part of the RAM."""
     shares_ram: bool
-    """True for the CPU, integrated GPUs and Metal."""
+    """Whether the device uses the system RAM rather than its own memory, as the CPU, integrated GPUs and Macs do."""
     pool: PoolId = MAIN_POOL
     speeds: Annotated[tuple[KindSpeed, ...], sized(0, 16)] = ()
-    """The device's speed with llama.cpp for each weight format, named as in model cards. Empty until measured."""
+    """The device's measured speed with llama.cpp, for each weight format. Empty until measured."""
 
     @property
     def is_cpu(self) -> bool:

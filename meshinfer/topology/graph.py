@@ -31,7 +31,7 @@ def _quantised(speed: NodeSpeed) -> tuple[object, ...]:
 
 
 def _to_milliseconds(seconds: float) -> int:
-    """Rounds coordinates for the digest. They change with every probe, and are accurate to milliseconds at best."""
+    """Round a network coordinate for the digest, as it changes with each probe and is accurate to 1 ms at best."""
     return round(seconds * 1e3)
 
 
@@ -44,9 +44,9 @@ class Topology:
     """Live nodes and the links between them."""
 
     nodes: tuple[NodeCard, ...]
-    """Sorted by node id, one card per node."""
+    """The newest card of each live node, sorted by node id."""
     links: tuple[Link, ...]
-    """Sorted by (source, target); both ends are in `nodes`."""
+    """The measured links between the nodes in `nodes`, sorted by (source, target)."""
 
     @classmethod
     def of(cls, cards: Iterable[NodeCard], links: Iterable[Link]) -> Topology:
@@ -119,7 +119,7 @@ class Topology:
 
     @cached_property
     def digest(self) -> str:
-        """32 hex digits over everything that a plan depends on, which excludes names, progress and ages."""
+        """A hash (32 hex digits) of every fact that planning depends on. Names, progress and link ages are excluded."""
         parts = [
             repr(
                 (
@@ -147,7 +147,8 @@ class Topology:
             ).encode()
             for card in self.nodes
         ]
-        # Two significant digits, as in `quantise`, but faster: a mesh of 1000 nodes has about 30,000 links.
+        # Round to two significant digits by formatting, which is faster than `quantise`. A mesh of 1000 nodes has about
+        # 30,000 links.
         parts += [
             f"{link.source} {link.target} {link.latency_seconds:.1e} {link.message_seconds:.1e} "
             f"{link.bandwidth_bytes_per_second:.1e} {link.loss:.1e}".encode()
@@ -164,7 +165,7 @@ class Topology:
         return {"digest": self.digest, "nodes": nodes}
 
     def link_to_json(self, link: Link) -> dict[str, Any]:
-        """A link, as `to_json` shows it."""
+        """One link's measurements, as they appear in the JSON of `GET /topology`."""
         return {
             "latency_us": round(link.rtt_seconds / 2 * 1e6, 1),
             "bandwidth_gbps": round(link.bandwidth_bytes_per_second * 8 / 1e9, 9)
@@ -184,7 +185,7 @@ class Topology:
 
 
 def card_to_json(card: NodeCard) -> dict[str, Any]:
-    """A node without its links, as `Topology.to_json` shows it."""
+    """A node's entry in the JSON of `GET /topology`, without its links."""
     return {
         "name": card.name,
         "memory_bytes": card.memory_usable_bytes,

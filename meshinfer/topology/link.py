@@ -16,7 +16,7 @@ from meshinfer.topology.speed import LinkSpeed
 CHANNEL_PROBE_BYTES = 4096
 """Size of the frame whose round trip is measured on a channel: a decode step with 2048 elements of 16 bits."""
 LEAST_CHANNEL_RTT_SECONDS = 1e-6
-"""Minimum round trip of a measured channel. 0 would mean not measured, and clocks do not resolve less than this."""
+"""Lower bound for a measured round trip, because 0 means "not measured". Clocks resolve no less than this."""
 
 
 def off_the_wire(rtt_seconds: float, bandwidth_bytes_per_second: float) -> float:
@@ -53,13 +53,13 @@ class Link:
     message_seconds: Annotated[float, between(0, 3600)] = 0.0
     """Software overhead of one message on an activation channel, at both ends together. 0 if not measured."""
     estimated: bool = False
-    """The pair was not measured: the values come from the nodes' coordinates and their bandwidth to other nodes."""
+    """Whether this link was not measured, but estimated from the nodes' network coordinates and their other links."""
     degraded: bool = False
     """The link has been at less than half of its best quality for a minute or more."""
     relay: WireNodeId | None = None
-    """The member that relays this link's channels. The measurements are those of the whole path."""
+    """The node that relays this link's traffic, or None if it is direct. The measurements cover the whole path."""
     interface: Annotated[str, sized(0, 64)] = ""
-    """The source's network adapter that carries this link, such as `eth0`. Empty if unknown, relayed or within a machine."""
+    """The source's network interface for this link, such as `eth0`. Empty if unknown, relayed or within a machine."""
 
     @property
     def latency_seconds(self) -> float:
@@ -75,7 +75,7 @@ class Link:
 
     @property
     def speed(self) -> LinkSpeed | None:
-        """The link in the terms of the cost model. None while its bandwidth is not measured."""
+        """The link's latency, bandwidth and overhead for the planner's cost model. None until bandwidth is measured."""
         if self.bandwidth_bytes_per_second <= 0:
             return None
         return LinkSpeed(self.latency_seconds, self.bandwidth_bytes_per_second, self.message_seconds)
@@ -103,16 +103,16 @@ class Coordinate:
     error: Annotated[float, between(0, 10)]
     """Relative error of this coordinate's estimates: 0.1 is good, above 1 they are worthless."""
     adjustment_seconds: Offset = 0.0
-    """A correction for non-Euclidean effects: the mean difference between the node's measured and modelled round trips."""
+    """A correction for non-Euclidean effects: the mean of the node's measured minus estimated round trips."""
 
 
 def core_distance_seconds(one: Coordinate, other: Coordinate) -> float:
-    """The estimated round trip without adjustments."""
+    """The round trip estimated from two network coordinates, without their `adjustment_seconds`."""
     return math.dist(one.position, other.position) + one.height_seconds + other.height_seconds
 
 
 def distance_seconds(one: Coordinate, other: Coordinate) -> float:
-    """The estimated round trip. Symmetric, and positive unless the distance without adjustments is 0."""
+    """The round trip estimated from two network coordinates. Adjustments that would make it ≤ 0 are ignored."""
     distance = core_distance_seconds(one, other)
     adjusted = distance + one.adjustment_seconds + other.adjustment_seconds
     return adjusted if adjusted > 0 else distance

@@ -26,7 +26,7 @@ PREFILL_CHUNK_TOKENS = 512
 Strategy = Literal["pipeline", "tensor", "hybrid"]
 ChannelKind = Literal["libp2p", "mlx-ring", "mlx-jaccl"]
 DIRECT: Final = "libp2p"
-"""Direct TLS connections between runners. The value must stay "libp2p", because placement ids depend on it."""
+"""The channel kind for direct TLS connections between runners. It must stay "libp2p": placement ids hash this value."""
 RING: Final = "mlx-ring"
 """MLX runs the all-reduce of a tensor group, over connections of its own between neighbouring ranks. Not encrypted."""
 JACCL: Final = "mlx-jaccl"
@@ -36,7 +36,7 @@ EngineName = Annotated[str, sized(1, 32)]
 DEFAULT_ENGINE: Final = "mlx"
 """The default engine, assumed when a card or placement does not specify one."""
 LLAMA_ENGINE: Final = "llama"
-"""The engine name of llama.cpp. Only this engine's seats specify which devices they use."""
+"""The engine name of llama.cpp. Only llama.cpp's seats specify which GPUs they use (`Offload.gpus`)."""
 
 
 def engine_title(engine: str) -> str:
@@ -93,10 +93,7 @@ class Offload:
     It must be at least the number of experts that one token uses.
     """
     expert_cache_bytes: Annotated[int, between(0, 2**53)] = 0
-    """Size of llama.cpp's GPU cache for experts held in RAM (`planning.devices.expert_cache`).
-
-    Needs exactly one GPU.
-    """
+    """Size of llama.cpp's GPU cache for experts held in RAM (`planning.devices.expert_cache`). Single GPU only."""
 
     @property
     def gpu_layers(self) -> int:
@@ -107,7 +104,7 @@ class Offload:
         return self.gpu_layers == layers and not (self.cpu_expert_layers or self.disk_expert_layers)
 
     def max_decode_rows(self, layers: int) -> int:
-        """The most rows that llama.cpp may decode at once in a seat of `layers`. 0: any number."""
+        """The largest decode batch for a llama.cpp seat with this many `layers`, or 0 for no limit (`_UPLOAD_ROWS`)."""
         return _UPLOAD_ROWS - 1 if self.gpus and not self.uses_only_gpus(layers) else 0
 
 
@@ -119,7 +116,7 @@ The threshold is llama.cpp's `GGML_OP_OFFLOAD_MIN_BATCH`.
 The upload pays off for a prefill chunk, but a decode step would wait for gigabytes to cross PCIe.
 """
 _LATER_FIELDS = ("expert_slots", "expert_cache_bytes")
-"""The fields of `Offload` that ids and JSON omit while they are 0. Stored placements' ids must not change."""
+"""`Offload` fields that placement ids and JSON omit while they are 0, so that stored placements keep their ids."""
 
 
 def _id_content(offload: Offload) -> tuple[object, ...]:
@@ -129,13 +126,13 @@ def _id_content(offload: Offload) -> tuple[object, ...]:
 _ROLLBACK_TOKENS = 3
 """Draft tokens that llama.cpp can roll back. Each costs one more recurrent state, of up to 150 MB, per slot."""
 _USUAL_SNAPSHOTS = 3
-"""Equals `planning.capacity.snapshots.USUAL_SNAPSHOTS`."""
+"""The number of state snapshots that one conversation needs. Equals `planning.capacity.snapshots.USUAL_SNAPSHOTS`."""
 NO_OFFLOAD: Final = Offload()
 EXPERT_READ_BUFFERS: Final = 32
-"""Number of expert buffers that a seat has in addition to its `expert_slots`, shared by all layers.
+"""Number of scratch buffers, each for one expert, in a seat that reads experts from disk. All layers share them.
 
 They hold experts that are being read or converted, or that a prefill chunk uses briefly. More buffers leave less memory
-for the slots.
+for caching experts (`Offload.expert_slots`).
 """
 
 
@@ -166,7 +163,7 @@ class AutoDraft:
     pool_bytes: PoolBytes = ()
     """The memory that the draft model adds to its seat, for each pool.
 
-    It is recorded here so that leases and repairs need not wait for the draft's model card.
+    It is recorded here so that reserving memory, even in a failover, need not wait for the draft model's metadata.
     """
 
     def seat_in(self, placement: Placement) -> Seat:
@@ -183,7 +180,7 @@ class Reservation:
     kv_cache: Literal["", KvFormat] = ""
     draft: OptionalModelId = ""
     disk_experts: bool = False
-    """Whether a user supplied a placement with experts on disk, which then does not count as a reduction."""
+    """Whether a user explicitly placed experts on disk. If so, that is not treated as a fallback for lack of memory."""
     has_drafts: bool = field(default=False, compare=False)
     """Whether the model would have an MTP head or an automatic draft model if there were enough memory."""
 
@@ -211,7 +208,7 @@ class Placement:
     seats: Annotated[tuple[Seat, ...], sized(1, MAX_SEATS)]
     """The seats in pipeline order. The ranks of one stage are adjacent, in ascending order."""
     draft: OptionalModelId = ""
-    """The draft model, which the node of the first stage runs as well. Empty: none."""
+    """The id of the draft model for speculative decoding, which runs on the first stage's node. Empty if none."""
     activations: ActivationEncoding = "exact"
     """How activations are encoded between stages.
 
@@ -241,26 +238,23 @@ class Placement:
     The head is the model's own, unless `draft` is a separate head.
     """
     forced_engine: Annotated[str, sized(0, 32)] = field(default="", compare=False)
-    """The engine that a user chose for all seats, which later epochs keep. Empty: any. Not part of the id."""
+    """The engine that a user chose for all seats and later epochs, or empty for any. Not part of the placement's id."""
     allows_disk_experts: bool = field(default=False, compare=False)
-    """A user allowed experts to stay on the disk, which holds for later epochs too. Not part of the id."""
+    """Whether a user allowed experts to be read from disk, which later epochs inherit. Not part of the id."""
     vision: bool = field(default=False, compare=False)
-    """The first seat also runs the model's vision encoder. Not part of the id."""
+    """Whether the first seat also runs the model's vision encoder. Not part of the placement's id."""
     embedder: bool = field(default=False, compare=False)
     """Whether the model is an embedding model or a reranker. Not part of the id.
 
     Such a placement has one seat and no KV cache, and `context_tokens` limits the length of one input.
     """
     copy_depth: Annotated[int, between(0, 2**53)] = field(default=0, compare=False)
-    """0 for a model's primary instance, and positive for an extra instance that was added for speed.
+    """0 for a model's first instance, and positive for a further instance that was added to serve requests in parallel.
 
-    An extra instance has a greater depth than the instance that it supplements. Not part of the id.
+    An added instance has a higher number than the instance that it supplements. Not part of the placement's id.
     """
     needed_tokens: Annotated[int, between(0, 2**63 - 1)] = field(default=0, compare=False)
-    """The KV pool size that this model's requests have needed.
-
-    Later placements leave memory for it. Not part of the id.
-    """
+    """The KV pool size that requests have needed, for which later placements leave memory. Not part of the id."""
     chunk_tokens: Annotated[int, between(0, 65536)] = field(default=0, compare=False)
     """The maximum prefill chunk size, for which every seat reserves memory (`planning.costs.chunks`).
 
@@ -277,26 +271,26 @@ class Placement:
     The temporary placement serves while a node is missing (`planning.failover.disk_repair`). Not part of the id.
     """
     shrinks_chunks: bool = field(default=False, compare=False)
-    """Whether the first stage shrinks prefill chunks as the context grows, so seats reserve less for attention scores
-    (`planning.costs.chunk_rule`).
+    """Whether prefill chunks shrink as the context grows, so that attention scores need less memory.
 
-    Not part of the id.
+    See `planning.costs.chunk_rule`. Not part of the placement's id.
     """
     max_concurrency: Annotated[int, between(0, 4096)] = field(default=0, compare=False)
-    """The number to which the slots may grow with demand, or 0 if a user has fixed them. Not part of the id."""
+    """The limit up to which concurrency may grow with demand, or 0 if a user fixed it. Not part of the id."""
     extra_slots: Annotated[int, between(0, 4096)] = field(default=0, compare=False)
-    """Slots that were added to `concurrency` for waiting requests. They share the same KV pool. Not part of the id.
+    """Session slots added beyond `concurrency` because requests were waiting. They share the same KV pool.
 
-    They take only spare memory, so searches and repairs ignore them (`planning.capacity.extra_slots`).
+    They take only spare memory, so planning and failover ignore them (`planning.capacity.extra_slots`). Not part of the
+    placement's id.
     """
     rollback_states: bool = field(default=False, compare=False)
-    """Whether the GPUs have spare memory for `rollback_tokens` (`planning.capacity.snapshots`). Not part of the id."""
+    """Whether the GPUs have memory for the recurrent states that undo rejected draft tokens. Not part of the id."""
     wanted: Reservation | None = field(default=None, compare=False)
-    """The sizes and formats that the load requested, before fallbacks. Set when leasing. Not part of the id."""
+    """The context, concurrency and formats that were requested, before any reduction to fit. Not part of the id."""
 
     @property
     def asked(self) -> Reservation:
-        """What the load requested (`wanted`) or, if that is unset, the placement's own sizes and formats."""
+        """The context, concurrency and formats that were requested (`wanted`), or else those that the placement has."""
         has = self.context_tokens, self.concurrency, self.kv_cache, self.draft, self.has_disk_experts
         return self.wanted or Reservation(*has)
 
@@ -307,9 +301,10 @@ class Placement:
 
     @property
     def rollback_tokens(self) -> int:
-        """For how many draft tokens llama.cpp keeps recurrent states, on seats that compute only on GPUs.
+        """How many rejected draft tokens llama.cpp can undo in a recurrent model, on seats that compute only on GPUs.
 
-        When memory is short, these states are dropped together with the snapshots beyond `_USUAL_SNAPSHOTS`.
+        Each such token needs a copy of the recurrent states. So this is 0 unless memory suffices for more than
+        `_USUAL_SNAPSHOTS` state snapshots.
         """
         return _ROLLBACK_TOKENS if self.rollback_states and self.snapshots > _USUAL_SNAPSHOTS else 0
 
@@ -335,7 +330,7 @@ class Placement:
 
     @property
     def as_run(self) -> Placement:
-        """The placement as runners get it, with `auto_draft` folded into `draft` and `mtp`."""
+        """The placement as runners get it: an automatically chosen draft model is moved into `draft` and `mtp`."""
         auto = self.auto_draft
         return replace(self, draft=auto.model_id, mtp=auto.is_head, auto_draft=None) if auto else self
 
@@ -360,7 +355,6 @@ class Placement:
         return {name: value for name, value in fields.items() if name not in defaults or value != defaults[name]}
 
     def engine_of(self, seat: Seat) -> str:
-        """The engine that runs `seat`."""
         return seat.engine or self.engine
 
     @property
@@ -410,7 +404,7 @@ class Placement:
 
     @property
     def leads(self) -> tuple[Seat, ...]:
-        """The leading seat of each stage."""
+        """The first seat of each stage: its only seat, or rank 0 of its tensor group."""
         return tuple(self.seats[stage[0]] for stage in self.stages)
 
     def stage_of(self, seat_index: int) -> int:
@@ -424,7 +418,7 @@ class Placement:
 
     @cached_property
     def is_whole(self) -> bool:
-        """Whether `validate` accepts the placement."""
+        """Whether the placement is valid: its stages cover all layers in order, with all their tensor ranks."""
         try:
             self.validate()
         except BadInput:

@@ -32,16 +32,16 @@ origin: an origin's agent → first or last stage.
 
 @dataclass(frozen=True, slots=True)
 class SeatChannel:
-    """A channel between two seats, by their index."""
+    """A connection between two seats, which are given by their indexes in the placement."""
 
     role: ChannelRole
     source: int
-    """The seat that dials."""
+    """The index of the seat that opens the connection."""
     target: int
 
 
 def seat_channels(placement: Placement) -> tuple[SeatChannel, ...]:
-    """All channels between the seats."""
+    """All connections that the seats of a placement need to each other."""
     stages = placement.stages
     found = [SeatChannel("activations", before[0], rank) for before, after in pairwise(stages) for rank in after]
     if len(stages) > 1:
@@ -62,7 +62,7 @@ def dialled_by(placement: Placement, seat_index: int) -> tuple[SeatChannel, ...]
 
 
 def node_hops(placement: Placement) -> tuple[tuple[NodeId, NodeId], ...]:
-    """(source, target) of all channels between different nodes, without duplicates: the source dials the target."""
+    """The distinct (dialling node, dialled node) pairs of all the placement's channels between different nodes."""
     seats = placement.seats
     hops = ((seats[each.source].node_id, seats[each.target].node_id) for each in seat_channels(placement))
     return tuple(dict.fromkeys(hop for hop in hops if hop[0] != hop[1]))

@@ -13,7 +13,7 @@ NO_ROLLBACK = "no_rollback"
 NOT_LOADED = "not_loaded"
 """The placement's draft model could not be loaded."""
 NOT_FASTER = "not_faster"
-"""The draft model or MTP head pauses, because it cost more time than it saved."""
+"""Drafting is paused, because the draft model or MTP head cost more time than it saved."""
 SEVERAL_SESSIONS = "several_sessions"
 """Drafting is paused because several sessions run: a draft model or MTP head serves only a lone session."""
 

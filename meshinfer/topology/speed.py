@@ -28,7 +28,7 @@ BLOCK_KINDS = {
 
 
 def engine_kind(kind: str, arithmetic: Arithmetic) -> str:
-    """Format in which a node's engine holds weights of format `kind`."""
+    """The format that weights stored as `kind` have in memory, after any conversion by the node's engine."""
     if kind in BLOCK_KINDS and not arithmetic.has_kernels:
         return BLOCK_KINDS[kind]
     return "float32" if arithmetic.converts_weights and kind in FLOAT_KINDS else kind
@@ -78,7 +78,7 @@ class ChunkCost:
     other_stages: Annotated[float, finite(0)] = 0.0
     """The time of all other stages together, as a multiple of the slowest stage's time."""
     full_tokens: Annotated[int, between(0, 65_536)] = 0
-    """The size at which each expert gets enough tokens to be computed efficiently. 0 for a dense model."""
+    """The prefill chunk size at which each expert gets enough tokens to run efficiently. 0 for a dense model."""
 
     def overlapping_tokens(self, prompt_tokens: int) -> int:
         """The prefill chunk size, a power of two, that is fastest for this prompt in a pipeline.
@@ -97,11 +97,11 @@ class NodeSpeed:
     """Speed of one node with weights of one format."""
 
     stream_bytes_per_second: Rate
-    """Memory bandwidth BW: bytes of weights read per second by a matrix-vector product of a model's size."""
+    """Memory bandwidth (BW in the cost model): weight bytes per second in a model-sized matrix-vector product."""
     flops_per_second: Rate
-    """Compute rate F, measured with a matrix product as wide as a prefill chunk."""
+    """Compute rate (F in the cost model), measured with a matrix product of a prefill chunk's size."""
     step_overhead_seconds: Seconds
-    """The fixed overhead o of each step: dispatch, evaluation and hand-over to the channel."""
+    """The fixed overhead of each step (o in the cost model): dispatch, evaluation, and sending the result."""
     sampling_seconds: Seconds = 0.0
     """Time to sample one token of one session, in the last stage."""
     layer_overhead_seconds: Seconds = 0.0
@@ -125,7 +125,7 @@ class NodeSpeed:
     arithmetic of 60 tokens.
     """
     graph_seconds: Seconds = 0.0
-    """Extra time per layer in a step that does not replay a captured graph. 0 if the engine captures none."""
+    """Extra time per layer if a step cannot replay a captured compute graph. 0 if the engine captures no graphs."""
     attention_flops_per_second: Annotated[float, between(0, 1e18)] = 0.0
     """Compute rate of attention. If it is not measured, it is 0, and `flops_per_second` applies."""
     recurrences: Annotated[tuple[RecurrenceSpeed, ...], sized(0, 16)] = ()
@@ -135,7 +135,7 @@ class NodeSpeed:
 
     @property
     def numbers(self) -> tuple[float, ...]:
-        """All fields before `recurrences`, in their order."""
+        """The rates and times as one tuple, in field order, without `recurrences` and `all_reduce_seconds`."""
         return tuple(
             getattr(self, field.name)
             for field in fields(self)
@@ -146,7 +146,7 @@ class NodeSpeed:
         return next((each for each in self.recurrences if each.name == name), None) if name else None
 
     def slower(self, factor: float) -> NodeSpeed:
-        """The speed at which everything takes `factor` times as long, within the bounds of the fields."""
+        """A copy of this speed in which every operation takes `factor` times as long, clamped to the fields' bounds."""
 
         def rate(value: float, least: float = 0.0) -> float:
             return max(least, min(1e18, value / factor))
@@ -170,7 +170,7 @@ class NodeSpeed:
         )
 
     def to_json(self) -> dict[str, float | None]:
-        """For the HTTP API: rates per second, times in microseconds."""
+        """The speeds as JSON for the HTTP API, with rates per second and times in microseconds."""
         return {
             "stream_gb": round(self.stream_bytes_per_second / 1e9, 3),
             "gflops": round(self.flops_per_second / 1e9, 1),
@@ -242,7 +242,7 @@ def is_plausible(kind: str, speed: NodeSpeed, arithmetic: Arithmetic, cores: int
 
 @dataclass(frozen=True, slots=True)
 class LinkSpeed:
-    """Speed of one link on a channel like those that carry activations."""
+    """The latency, bandwidth and overhead that activations would see on one link, as the cost model uses them."""
 
     latency_seconds: Seconds
     """The one-way latency (α in the cost model): half the median round trip of small probes."""
