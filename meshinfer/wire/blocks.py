@@ -64,10 +64,7 @@ class Cursor:
     """A pagination cursor for listing a block store. The default value starts at the beginning."""
 
     generation: StoreId = ""
-    """The store's id, which changes when it is cleared or replaced.
-
-    A cursor with an outdated id restarts the listing.
-    """
+    """The block store's id, which changes when the store is cleared or replaced. An old id restarts the listing."""
     serial: Count = 0
 
 
@@ -76,7 +73,7 @@ LIST_BLOCKS = "blocks"
 
 @dataclass(frozen=True, slots=True)
 class ListBlocks:
-    """Request: the blocks that were stored after `cursor`."""
+    """Request: list the KV cache blocks in `scope` that the called node has stored since `cursor`."""
 
     scope: CacheScope
     cursor: Cursor
@@ -89,7 +86,7 @@ class ListedBlock:
     """Metadata of one KV cache block in a node's store."""
 
     kind: Annotated[int, between(0, MAX_KINDS - 1)]
-    """An index into `BlockList.kinds`."""
+    """The block's model, engine and format, as an index into `BlockList.kinds`."""
     name: BlockName
     first_layer: LayerIndex
     end_layer: LayerIndex
@@ -111,7 +108,7 @@ class BlockList:
 
 @dataclass(frozen=True, slots=True)
 class BlockPart:
-    """The payloads of the layers `[first_layer, end_layer)` of a block."""
+    """Identifies the layers `[first_layer, end_layer)` of one KV cache block."""
 
     name: BlockName
     first_layer: LayerIndex
@@ -127,9 +124,9 @@ OFFER_BLOCKS = "blocks-channel"
 
 @dataclass(frozen=True, slots=True)
 class BlocksRequest:
-    """Requests a direct channel for fetching `parts`. The reply is a `ChannelOffer`.
+    """Requests a direct connection over which to fetch the KV cache blocks in `parts`. The reply is a `ChannelOffer`.
 
-    On that channel, each part's piece number is its index in `parts`.
+    On that connection, the caller requests each block by its index in `parts`.
     """
 
     kind: CacheKind
@@ -142,7 +139,7 @@ BLOCK_CHUNK = "block-chunk"
 
 @dataclass(frozen=True, slots=True)
 class BlockChunkRequest:
-    """Request: up to `CHUNK_BYTES` of a packed part (`models.transfer.blocks`). The reply is those bytes, not a message."""
+    """Request: up to `CHUNK_BYTES` of a serialised KV block (`models.transfer.blocks`). The reply is the raw bytes."""
 
     kind: CacheKind
     part: BlockPart
@@ -151,7 +148,7 @@ class BlockChunkRequest:
 
 AWAIT_BLOCKS = "await-blocks"
 MAX_AWAITED_BLOCKS = 6144
-"""Maximum blocks of a conversation to wait for. They cover 786,432 tokens, and their digests take 111 KB."""
+"""Maximum number of KV blocks that one `AwaitBlocks` request names. That is 786,432 tokens, or 111 KB of digests."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +194,7 @@ Awaited = Literal["prompt", "resumed", "running", "all"]
 
 @dataclass(frozen=True, slots=True)
 class AwaitBlocks:
-    """A long-poll request for the receiver to fetch its seat's KV cache blocks at full speed.
+    """Asks a node to fetch the KV cache blocks for its seat from other nodes at full speed. The call is a long poll.
 
     The reply is a `planning.failover.restore.CacheLag`.
     """

@@ -28,8 +28,10 @@ MAX_MESSAGE_BYTES = 256 * 1024
 """Limit for a control message, between nodes and between an agent and its runners. A libp2p message must stay below 1
 MiB. Announcements have a lower limit (`transport.base.MAX_GOSSIP_BYTES`)."""
 QUICK_BYTES = 4096
-"""Messages up to this size, such as a decode step's, are decoded in one pass, which takes a third of the time. Larger ones are
-first parsed with msgpack's limits."""
+"""Messages up to this size, such as a decode step's, are decoded in one pass, which takes a third of the time.
+
+Larger messages are first parsed by msgpack, which enforces limits on their structure.
+"""
 MAX_FIELDS = 1024
 """Maximum entries in one msgpack map, far more than any message type has fields."""
 
@@ -86,7 +88,7 @@ class Registry:
         return _encoder.encode((type(message).__name__, msgspec.Raw(_encoder.encode(message))))
 
     def decode(self, data: bytes | bytearray | memoryview, max_bytes: int = MAX_MESSAGE_BYTES) -> Any:
-        """Decode a message of any of the types.
+        """Decode a message of any type in this registry.
 
         Raises:
             ProtocolError: `data` is too large, of another type, or invalid.

@@ -1,4 +1,4 @@
-"""The messages that replicate a detached request's journal from its origin to its followers (`jobs`)."""
+"""Messages that replicate the journal (log) of a background request, so that another node can continue it (`jobs`)."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ SUMMARIES = "detached/summaries"
 
 
 def method_for(method: str, topic: str) -> str:
-    """The name of `COPY`, `FIND` or `SUMMARIES` for the store `topic`, which is empty for the store of responses."""
+    """The RPC method name for the store of background requests named `topic`. The store of responses has no name."""
     return f"{topic}/{method}" if topic else method
 
 
 PART_BYTES = 64 * 1024
-"""Size limit of a part, the chunk in which large values travel. Three of them fit into one control message."""
+"""Size limit of the parts into which a journal splits large inputs and results. Three fit into a control message."""
 MAX_BATCH = 256
 """Maximum number of requests, tombstones or wanted parts in one message."""
 MAX_FOLLOWERS = 8
-"""Maximum number of nodes that get the updates of one request. Each of them costs its origin a stream of calls."""
+"""Maximum number of nodes that replicate one background request. The origin must keep sending updates to each."""
 
 FILE, BATCH = "/v1/files", "/v1/batches"
-"""The `kind` in the header of an uploaded file, and of a batch."""
+"""The values of `RequestHeader.kind` for an uploaded file and for a batch."""
 RESULT_FILES = ("output", "errors")
-"""The two files of a batch, in the order in which its journal has their values."""
+"""The names of a batch's two result files, in the order in which the batch's journal stores them."""
 
 
 def result_file_ids(request_id: str) -> list[str]:
@@ -49,14 +49,14 @@ _Count = Annotated[int, between(0, 2**53)]
 _Seconds = Annotated[float, finite(0)]
 _KeyId = Annotated[str, sized(0, 64)]
 _AskingKey = _KeyId | None
-"""The client key on whose behalf a node asks: empty for its laptop's owner, and None for unrestricted access."""
+"""The client key whose access rights apply to a query. Empty for the laptop's owner, None for unrestricted access."""
 _LaptopId = Annotated[str, sized(0, 128)]
 _PartDigest = Annotated[bytes, sized(16, 16)]
 
 
 @dataclass(frozen=True, slots=True)
 class RequestHeader:
-    """The immutable metadata of a detached request."""
+    """The immutable metadata of a detached request: one that outlives its client's connection and its origin."""
 
     request_id: WireSessionId
     kind: Annotated[str, sized(1, 64)]
@@ -69,11 +69,11 @@ class RequestHeader:
     unread_seconds: _Seconds = 0.0
     """How long the request may run without a reader before it is cancelled."""
     laptop_id: _LaptopId = ""
-    """The node at which a laptop's owner sent the request. Empty for a client's key, and if it is unknown."""
+    """The node whose owner sent the request. Empty if a client key sent it, or if the node is unknown."""
     cleared_at: Stamp | None = None
-    """Set only by release 0.9.0 and earlier: the last `cache clear` before the request (`CacheRules.erased_at`)."""
+    """When `cache clear` last ran before the request. Only releases up to 0.9.0 set it (`CacheRules.erased_at`)."""
     needs_sender: bool = False
-    """Whether a batch names a private model. Only `laptop_id` can run it, so any other origin waits for that node."""
+    """Whether the request is a batch for a model that exists only on the node `laptop_id`. No other node may run it."""
 
     @property
     def handle(self) -> str:
@@ -82,22 +82,22 @@ class RequestHeader:
 
 @dataclass(frozen=True, slots=True, order=True)
 class JournalVersion:
-    """An epoch of a journal, and its only writer. All copies of one version are prefixes of each other."""
+    """Identifies one origin's version of a request's journal. Copies of one version differ only in length."""
 
     epoch: Annotated[int, between(1, 2**31 - 1)]
-    """Rises with each takeover."""
+    """A counter that rises each time that a new origin takes over the request."""
     origin: WireNodeId
     incarnation: _Count = 0
 
 
 @dataclass(frozen=True, slots=True)
 class JournalUpdate:
-    """Origin → follower: the next bytes of a journal, and the parts that the follower has asked for."""
+    """Origin → replicating node: the next bytes of a request's journal, and any large data that it requested."""
 
     header: RequestHeader
     version: JournalVersion
     holders: Annotated[tuple[WireNodeId, ...], sized(0, MAX_FOLLOWERS)]
-    """All followers, so that they can find each other when the origin is lost."""
+    """All nodes that replicate this journal, so that they can find each other if the origin is lost."""
     age_seconds: _Seconds
     """Time since the request last made progress. It is relative, because the nodes' clocks differ."""
     length: _Count
@@ -106,45 +106,45 @@ class JournalUpdate:
     parts: Annotated[tuple[Annotated[bytes, sized(0, PART_BYTES)], ...], sized(0, MAX_BATCH)] = ()
     is_ended: bool = False
     has_resigned: bool = False
-    """The origin has stepped down because it is leaving, and a follower should take over."""
+    """Whether the origin is leaving and has given up the request, so that a replicating node should take it over."""
     waiting: Waiting | None = None
     size_bytes: _Count = 0
-    """The journal's size with its parts, so that a follower can refuse it before it evicts anything."""
+    """The journal's total size with its large data. A node without room can thus refuse it before evicting anything."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalAck:
-    """Follower → origin: how much of a journal it has, and what its clients have asked for."""
+    """Replicating node → origin: how much of a journal the node has, and if its clients have read or cancelled it."""
 
     status: Literal["held", "full", "off", "refused", "outdated"]
-    """Unless `held`, why the follower keeps no copy of this version.
+    """`held` if the replicating node keeps a copy of this version of the journal. Otherwise, the reason why not.
 
-    `full`: it has no room. `off`: its cache is switched off. `outdated`: it has a later version. `refused`: a reason
-    that needs no remedy, such as a deletion or the follower's departure.
+    `full`: the node has no room. `off`: its cache is switched off. `outdated`: it has a later version. `refused`: a
+    reason that needs no remedy, such as the request's deletion or the node's departure.
     """
     received: _Count = 0
     usable: _Count = 0
-    """The follower's applied offset (`Journal.usable`), from which it could continue the request."""
+    """The journal offset up to which the node has all data, and from which it could continue the request."""
     wanted: Annotated[tuple[_PartDigest, ...], sized(0, MAX_BATCH)] = ()
     is_read: bool = False
     """Whether a client has read the request since the previous acknowledgement."""
     passes_fork: bool = False
-    """Asks the origin to close the journal's open fork, because a client reads beyond it."""
+    """Asks the origin to commit to its version of the journal, as a client reads past where versions may differ."""
     is_cancelled: bool = False
     unlisted: Annotated[tuple[WireNodeId, ...], sized(0, MAX_FOLLOWERS)] = ()
-    """Nodes that have a copy from an earlier epoch, and that the update's `holders` omits."""
+    """Nodes that hold a copy of the journal from before a takeover, but are missing from the update's `holders`."""
     laptop_id: _LaptopId = ""
-    """The follower's `RequestHeader.laptop_id`, for an origin whose stored header lacks it."""
+    """The node whose owner sent the request, in case the origin's stored `RequestHeader` lacks that field."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tombstone:
     handle: Annotated[str, sized(1, 64)]
-    """The request's handle. One of `result_file_ids(handle)` deletes only that file of a batch."""
+    """The hash of the deleted request's secret id. An id from `result_file_ids` deletes only that batch file."""
     seconds: _Seconds
     """How long to keep the tombstone: until every copy of the request has expired."""
     client_key_id: _AskingKey
-    """Unless None, only a request of this key is deleted. The deleting node had no copy with which to check that."""
+    """If not None, delete the request only if this client key sent it. The deleting node had no copy to check that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,12 +156,15 @@ class CopyRequest:
 @dataclass(frozen=True, slots=True)
 class CopyReply:
     acks: Annotated[tuple[JournalAck, ...], sized(0, MAX_BATCH)] = ()
-    """One for each update, in order."""
+    """One acknowledgement for each update in the `CopyRequest`, in the same order."""
 
 
 @dataclass(frozen=True, slots=True)
 class FindRequest:
-    """Asks which of these requests a node has. An origin adds the caller as a follower; a follower checks its origin."""
+    """Asks which of these background requests a node has a journal of.
+
+    If the node is a request's origin, it starts replicating to the caller. Otherwise it checks that the origin lives.
+    """
 
     request_ids: Annotated[tuple[WireSessionId, ...], sized(1, MAX_BATCH)]
     client_key_id: _AskingKey = None
@@ -183,21 +186,21 @@ class FindReply:
 
 @dataclass(frozen=True, slots=True)
 class SummariesRequest:
-    """Asks for the summaries of the requests that a key may read, in the order of their ids."""
+    """Asks a node to list the stored requests, files or batches that a client key may read, sorted by id."""
 
     client_key_id: _AskingKey
     request_id: Annotated[str, sized(0, 64)] = ""
-    """Empty for all."""
+    """The only request to list, or empty to list all."""
     cancels: bool = False
     """Whether to cancel the request with `request_id` as well."""
     after: Annotated[str, sized(0, 64)] = ""
     is_brief: bool = False
-    """Whether to leave out the events. Those of a response can exceed a message."""
+    """Whether to omit each journal's first and last event, which for a response can exceed the message size limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class RequestSummary:
-    """The first and the last event of a journal, which describe a file or a batch."""
+    """A listing entry for a stored request, file or batch. Its journal's first and last event describe its state."""
 
     header: RequestHeader
     version: JournalVersion
@@ -207,7 +210,7 @@ class RequestSummary:
     is_cancelled: bool = False
     waits_for: Annotated[str, sized(0, 1024)] = ""
     error: Annotated[str, sized(0, 1024)] = ""
-    """Why the journal was aborted."""
+    """The error with which the request was aborted, or empty."""
     has_result: bool = False
     """Whether the request has ended without a failure."""
 

@@ -24,29 +24,29 @@ _CAUSES: dict[DropoutCause, str] = {
 
 @dataclass(frozen=True, slots=True)
 class WhyLost:
-    """Observer → a node that is back: asks what happened to it when it was lost."""
+    """Sent to a node that was unreachable and is back: asks what happened to it `seconds_ago`."""
 
     seconds_ago: Annotated[float, finite(0)]
 
 
 @dataclass(frozen=True, slots=True)
 class LossCause:
-    """The reply to `WhyLost`. `network` means that nothing happened to the node itself."""
+    """A node's own explanation of why it was unreachable. `network` means that the node itself kept running."""
 
     cause: DropoutCause
 
 
 @dataclass(frozen=True, slots=True)
 class Dropout:
-    """One loss of a neighbour. The times are on the observer's monotonic clock."""
+    """One period in which another node was unreachable. The times are on the observing node's monotonic clock."""
 
     node_id: NodeId
     lost_at: float
     cause: DropoutCause
     is_own_fault: bool = False
-    """Whether `cause` happened to the observer, and not to the neighbour."""
+    """Whether `cause` applies to the observing node, for example because it slept, rather than to the lost node."""
     back_at: float | None = None
 
     def why(self, own_name: str) -> str:
-        """The cause as a clause, about the neighbour. `own_name` is that of the observer."""
+        """Why the node was lost, as a clause for a message to users. `own_name` is the observing node's name."""
         return _CAUSES[self.cause].format(laptop=own_name if self.is_own_fault else "it")

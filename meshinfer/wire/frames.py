@@ -49,11 +49,11 @@ class FrameKind(IntEnum):
     """The type of a frame. A channel accepts only the kinds of its role."""
 
     STEP = 1
-    """Stage → next stage: a `steps.StepControl`, token ids and activations."""
+    """A pipeline step, sent from a stage to the next: a `steps.StepControl`, token ids and activations."""
     ANSWER = 2
-    """Last stage → first stage: a `steps.StepAnswer`."""
+    """The reply to a step, with any sampled tokens (`steps.StepAnswer`), sent from the last stage to the first."""
     RECORD = 3
-    """Origin ↔ first or last stage: a record of `wire.records`."""
+    """A message about a session (`wire.records`), sent between its origin and the first or last stage."""
     RING = 4
     """Stage → next stage: announces that a STEP frame follows over MLX's ring.
 
@@ -64,8 +64,8 @@ class FrameKind(IntEnum):
 MAX_CONTROL_BYTES = {
     # Fits 256 new sessions, each with 1024 logit biases and the DRY sampler's sequence breakers: 21 MB.
     FrameKind.STEP: 24 << 20,
-    FrameKind.ANSWER: 1 << 20,  # 4096 rows of a session number, a token id and a finish reason
-    FrameKind.RECORD: 24 << 20,  # records.MAX_RECORD_BYTES: a prompt of 2²² tokens
+    FrameKind.ANSWER: 1 << 20,  # enough for 4096 sampled tokens, each with session and finish reason
+    FrameKind.RECORD: 24 << 20,  # equals `records.MAX_RECORD_BYTES`, which fits a prompt of 2²² tokens
     FrameKind.RING: 8,
 }
 
@@ -88,7 +88,7 @@ class TensorSpec:
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
-    """An array: its specification and its flat bytes."""
+    """An engine-independent array: its element type and shape, and its raw bytes."""
 
     spec: TensorSpec
     data: memoryview
@@ -153,7 +153,7 @@ class FrameReader:
         return self._targets[0][self._filled :]
 
     def advance(self, count: int) -> Frame | None:
-        """Report that `count` bytes were written to the last `buffer`. Returns the frame if these bytes complete one.
+        """Report that `count` bytes were received into `buffer()`. Returns the frame if these bytes complete one.
 
         Raises:
             ProtocolError: the data is not a frame, or not of an accepted kind or size. The reader can no longer be used.

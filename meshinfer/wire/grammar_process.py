@@ -49,7 +49,7 @@ class Allowed:
     index: Position
     """The index in the completion of the token to which this mask applies."""
     bits: Annotated[bytes, sized(0, 2**22)]
-    """One bit for each token id, lowest first."""
+    """The mask as a bitmap: bit n is set if the grammar allows token id n."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,9 +31,9 @@ MAX_IMAGE_BYTES = 16 * 2**20
 """Size limit for an image file. It is enough for a PNG with `MAX_IMAGE_PIXELS` of noise."""
 MAX_IMAGE_TOKENS = 2**16
 MAX_BIDIRECTIONAL_TOKENS = 1280
-"""Maximum image tokens in one run with bidirectional attention. Gemma 4 has up to 1,120.
+"""Maximum number of consecutive image tokens that attend bidirectionally. Gemma 4 has up to 1,120.
 
-Such a run is computed in one step, whatever the prefill chunk size.
+Such tokens are computed in one step, even if they exceed the prefill chunk size.
 """
 
 ImageDigest = Annotated[bytes, sized(32, 32)]
@@ -44,7 +44,7 @@ _Offset = Annotated[int, between(0, 2**31 - 1)]
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """An image that was decoded and checked: upright, opaque, 8-bit RGB."""
+    """An image that has been validated and normalised: rotated upright, without transparency, as 8-bit RGB."""
 
     digest: ImageDigest
     """SHA-256 of `data`."""
@@ -59,18 +59,18 @@ class ImageRun:
     """A run of consecutive positions that receive the vision encoder's output. A tiled image has several runs."""
 
     start: _Offset
-    """The run's offset from the image's first token."""
+    """The offset of these feature positions from the image's first token."""
     tokens: Annotated[int, between(1, MAX_IMAGE_TOKENS)]
     token_id: _Id
     """The model's own image placeholder token, which stages use to look up per-layer embeddings."""
     columns: Annotated[int, between(0, MAX_IMAGE_TOKENS)] = 0
-    """Width of the run's M-RoPE grid, which is filled row by row. 0 if its positions advance like those of text."""
+    """Width of the M-RoPE grid that these image tokens fill row by row. 0 if their positions advance like text."""
     is_bidirectional: bool = False
-    """Whether the run's tokens attend to each other in both directions, so they are computed in one step."""
+    """Whether these image tokens attend to each other in both directions, so that one step must compute them all."""
 
     @property
     def rope_positions(self) -> int:
-        """How far this run advances the rotary position."""
+        """How far these image tokens advance the rotary (RoPE) position of the tokens that follow."""
         return max(self.columns, -(-self.tokens // self.columns)) if self.columns else self.tokens
 
 
@@ -89,7 +89,7 @@ class ImageLayout:
 
 @dataclass(frozen=True, slots=True)
 class PromptImage:
-    """An image at its place in a prompt."""
+    """Locates one image in a prompt: its hash, its first token position, and the positions of its features."""
 
     digest: ImageDigest
     start: _Offset
@@ -102,7 +102,7 @@ PromptImages = Annotated[tuple[PromptImage, ...], sized(0, MAX_IMAGES)]
 
 
 def place_image(digest: bytes, layout: ImageLayout, start: int) -> tuple[list[int], PromptImage]:
-    """Return an image's token ids, with hash-derived ids in its runs, and its `PromptImage` at position `start`."""
+    """Return the token ids and the `PromptImage` of an image at `start`. Feature positions get ids from its hash."""
     ids = list(layout.token_ids)
     for run, own in zip(layout.runs, image_ids(digest, layout.runs), strict=True):
         ids[run.start : run.start + run.tokens] = own
@@ -110,7 +110,7 @@ def place_image(digest: bytes, layout: ImageLayout, start: int) -> tuple[list[in
 
 
 def image_ids(digest: bytes, runs: tuple[ImageRun, ...]) -> list[list[int]]:
-    """The hash-derived image ids that replace the token ids in each run of an image."""
+    """Derive pseudo token ids from an image's hash, one list per run, so that the prefix cache tells images apart."""
     end = runs[-1].start + runs[-1].tokens
     noise = struct.unpack(f"<{end}I", hashlib.shake_256(digest + repr(runs).encode()).digest(4 * end))
     return [
@@ -120,7 +120,7 @@ def image_ids(digest: bytes, runs: tuple[ImageRun, ...]) -> list[list[int]]:
 
 @dataclass(frozen=True, slots=True)
 class RunPart:
-    """The part of an `ImageRun` that falls within one step."""
+    """The consecutive tokens of one image (part of an `ImageRun`) that fall within one pipeline step."""
 
     digest: bytes
     run: ImageRun
@@ -128,9 +128,9 @@ class RunPart:
     """The position of this part's first token in the session."""
     count: int
     skipped: int
-    """Number of the run's tokens that precede this part."""
+    """The number of tokens of `run` that come before this part, in earlier steps."""
     feature_row: int
-    """The row of this part's first token in the image's features, which hold the rows of all runs in order."""
+    """The row of the vision encoder's output for this image that belongs to this part's first token."""
 
 
 def run_parts(images: Sequence[PromptImage], position: int, count: int) -> Iterator[RunPart]:
@@ -146,7 +146,7 @@ def run_parts(images: Sequence[PromptImage], position: int, count: int) -> Itera
 
 
 def with_placeholders(ids: Sequence[int], images: Sequence[PromptImage], position: int = 0) -> Sequence[int]:
-    """Replace the image ids in `ids`, which start at `position`, with the model's own placeholder token.
+    """Replace the hash-derived ids of image tokens with the model's placeholder token. `ids` starts at `position`.
 
     Penalties and speculative decoding need ids within the vocabulary.
     """

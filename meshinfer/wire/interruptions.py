@@ -39,11 +39,11 @@ class Interruption:
     seconds: float | None = None
     """Estimated time from now until `next_step` is complete, or None if unknown."""
     needs_request: bool = False
-    """Whether `next_step` is due but starts only with the next request."""
+    """Whether the failover's next step is ready to run, but will start only when a request for the model arrives."""
     taken_by: tuple[str, ...] = ()
     """The names of the nodes that load or run the model instead."""
     context_tokens: int = 0
-    """The usable context without the absent nodes. 0: the model's own limit, or not relevant."""
+    """The longest context that fits without the absent nodes. 0 if it is not reduced, or does not matter."""
     conversation_tokens: int = 0
     """The conversation's length, if it must wait because it exceeds the reduced `context_tokens`. Otherwise 0."""
     not_from_disk: str = ""
@@ -104,7 +104,7 @@ class Interruption:
 
     @property
     def _end(self) -> str:
-        """A clause for users that says what will end the interruption."""
+        """What will end the interruption, as a clause that follows "until" or "when" in a message to users."""
         if not self.nodes:
             return "the laptops have the memory for it"
         if self._are_paused:

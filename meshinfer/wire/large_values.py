@@ -1,4 +1,4 @@
-"""msgpack for values of any size, between an agent and its own children: prompts, vocabularies, settings.
+"""msgpack for large values, such as prompts and vocabularies, sent between an agent and its child processes.
 
 `codec` encodes a value in one call, which holds the GIL: 80 ms for a prompt of 30 MB. Here a value is encoded and
 decoded in steps, between which other threads run. A value may also contain lone surrogates and integers of more than 64
@@ -31,7 +31,7 @@ _STR_32 = 0xDB
 
 
 def pack(value: object) -> bytes:
-    """Encode a value in one step."""
+    """Encode a value as msgpack in one call, which holds the GIL throughout."""
     return _packer().pack(value)
 
 
@@ -78,7 +78,7 @@ def receive_value(end: MessageSocket, *, as_tuples: bool = False) -> Any:
 
 
 def unpack_in_steps(data: bytes | bytearray) -> Any:
-    """Decode a value without paths. Raises ValueError or TypeError if it is malformed."""
+    """Decode a value without paths in small steps, so that other threads can run. Raises ValueError or TypeError."""
     steps = (data[at : at + STEP_BYTES] for at in range(0, len(data), STEP_BYTES))
     return _unpack(steps, lambda _, digits: int(digits, 16), most_bytes=len(data))
 

@@ -1,7 +1,7 @@
 """Messages of the layer check, which compares a device with the CPU on the user's model (`engine.layer_check`).
 
-An agent gives a `CheckOrder` to two jobs, and reads `CheckedPart`s. A node that is asked for a self-test replies with
-`DeviceReport`s.
+An agent passes a `CheckOrder` to two processes, the CPU reference and the device under test, and reads back
+`CheckedPart`s. A node that is asked for a self-test replies with `DeviceReport`s.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from meshinfer.base.wire_ids import WireInstanceId
 from meshinfer.topology.kv_format import KvFormat
 
 CHECK_LAYERS = "check-layers"
-"""The method with which a node is asked to check its seats of an instance: `CheckRequest` → `CheckReply`."""
+"""The RPC method that asks a node to compare its GPUs' results with the CPU's, for its layers of an instance."""
 LM_HEAD = -1
 """Stands for the LM head in a list of layer indices."""
 ORDER_FILE, RESULTS_FILE = "order.json", "results.jsonl"
-"""Files in the directory that an agent shares with both jobs.
+"""The files through which an agent talks to the layer check's two processes: the CPU reference and the device.
 
 Results are appended one by one, so those written before a job is killed are kept.
 """
 START_FILE = "start"
-"""Created in the shared directory when the reference job has ended and freed its memory for the device job."""
+"""A marker file that starts the device's process once the CPU reference process has exited and freed its memory."""
 
 _Text = Annotated[str, sized(0, 512)]
 _Layers = Annotated[tuple[Annotated[int, between(LM_HEAD, 4096)], ...], sized(0, 4096)]
@@ -36,24 +36,24 @@ class CheckOrder:
     model_path: str
     engine: str
     device_id: str
-    """One of llama.cpp's devices. For MLX, it is empty for the GPU, and `CPU_DEVICE` for our CPU kernels."""
+    """The device to check: a llama.cpp device id. With MLX, empty means the GPU, and `CPU_DEVICE` our CPU kernels."""
     start: int
     end: int
     chunk_tokens: int
     slots: int
     kv_format: KvFormat
     passed: _Layers = ()
-    """Layers that need no check."""
+    """The layers to skip, because they have passed an earlier check."""
     repeated: tuple[int, int] | None = None
-    """In the run that confirms an error: the layer range (start, end) of the only part to check.
+    """If this is a second run, to confirm a wrong result: the only layer range (start, end) to check.
 
-    That run uses different random inputs from the first.
+    The second run uses other random inputs than the first.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class StepError:
-    """How far a device's results in one kind of step are from the expected ones, relative to their size."""
+    """The relative error of a device's output against the reference, for one kind of step, such as decode."""
 
     step: _Text
     error: Annotated[float, finite(0)]
@@ -61,20 +61,20 @@ class StepError:
 
 @dataclass(frozen=True, slots=True)
 class CheckedPart:
-    """The result for consecutive layers `[start, end)`. It is usually one layer, or the last one with the LM head."""
+    """The check's result for layers `[start, end)`: usually one layer, or the last layer with the LM head."""
 
     start: Annotated[int, at_least(0)]
     end: Annotated[int, at_least(0)]
     kind: _Text
-    """For display: `layer 3 (linear attention, experts; Q4_K)`."""
+    """A description of the checked layers for users, such as `layer 3 (linear attention, experts; Q4_K)`."""
     errors: Annotated[tuple[StepError, ...], sized(0, 8)] = ()
     tolerance: Annotated[float, finite(0)] = 0.0
     passed: _Layers = ()
-    """All layers of the model whose kinds and weight types have passed so far."""
+    """All layers that count as verified so far, because a layer of the same kind and weight types has passed."""
     skipped: _Text = ""
-    """Why the part could not be checked."""
+    """Why these layers could not be checked. Empty if they were checked."""
     may_succeed_later: bool = False
-    """Whether it was skipped for a lack of memory or time."""
+    """Whether the check of these layers was skipped only for lack of memory or time, so that a retry may work."""
 
     @property
     def wrong(self) -> list[StepError]:
@@ -83,14 +83,14 @@ class CheckedPart:
 
 @dataclass(frozen=True, slots=True)
 class CheckRequest:
-    """Asks a node to check all devices of its seats of an instance, whatever their stored verdicts."""
+    """Asks a node to compare each device that runs its layers of an instance with the CPU, even if it passed before."""
 
     instance_id: WireInstanceId
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceReport:
-    """The check of one device, with the facts that a bug report needs."""
+    """The result of comparing one device with the CPU, with the engine and driver versions for a bug report."""
 
     device: _Text
     engine: _Text
@@ -100,7 +100,7 @@ class DeviceReport:
     end: Annotated[int, at_least(0)]
     parts: Annotated[tuple[CheckedPart, ...], sized(0, 64)]
     fault: _Text = ""
-    """The error that a second run has confirmed, if any."""
+    """A description of the device's wrong result, if a second run has confirmed it. Otherwise empty."""
     earlier_fault: _Text = ""
     passed_earlier: bool = False
     """Whether earlier checks had passed for all these layers."""

@@ -22,14 +22,14 @@ class LogEntry:
     level: Literal["detail", "info", "warning", "error"]
     text: Annotated[str, sized(0, MAX_TEXT_CHARACTERS)]
     names: Annotated[tuple[Annotated[str, sized(0, 128)], ...], sized(0, 64)] = ()
-    """The laptops' names in `text`. A report must remove them, even after a laptop was renamed or removed."""
+    """The laptop names that occur in `text`, so that a bug report can redact them even after a rename or removal."""
     models: Annotated[tuple[WireModelId, ...], sized(0, 64)] = ()
-    """The ids of the models in `text`, likewise."""
+    """The model ids that occur in `text`, so that a bug report can redact them."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogQuery:
-    """Selects the entries above the number `after` and from the time `since`, and of those the last `tail`."""
+    """Selects log entries: those numbered above `after` and not older than `since`, limited to the last `tail`."""
 
     after: _Count = 0
     since: Annotated[float, finite(0)] = 0.0

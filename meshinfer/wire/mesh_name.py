@@ -1,7 +1,7 @@
 """The mesh's `.local` name: its replicated record, and which nodes answer it. Pure.
 
-An address record has no port, so the name fixes a scheme and a port, and only nodes that serve there answer it. Clients
-have these in their URL, so they stay the same when laptops come and go.
+An mDNS address record has no port. So the name is tied to one scheme and port, and only nodes that serve there answer
+it. Clients have both in their URL, so neither changes when laptops come and go.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from meshinfer.wire.model_records import MESH_NAME, ModelRecord, ModelSettings
 
 NAME_KEY = "name"
 NO_NAME = ModelRecord(MESH_NAME, NAME_KEY)
-"""The tombstone that removes the name."""
+"""The replicated record (a tombstone) that removes the mesh's `.local` name."""
 
 _DOMAIN = ".local"
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -27,16 +27,16 @@ _SCHEMES = ("http", "https")
 
 @dataclass(frozen=True, slots=True)
 class MeshName:
-    """The address of the mesh that outlives a laptop."""
+    """The mesh's `.local` host name, scheme and port. Several laptops answer it, so it survives the loss of one."""
 
     host: str
-    """Such as `team.local`, in lower case."""
+    """The mesh's host name in lower case, such as `team.local`."""
     scheme: str
     port: int
 
     @classmethod
     def of(cls, record: ModelRecord | None) -> MeshName | None:
-        """The name in `record`; None for a tombstone or a malformed record."""
+        """Parse the mesh's name from its replicated record. None if the name was removed or is malformed."""
         if record is None or not _LABEL.fullmatch(record.label):
             return None
         scheme, port = map(record.settings.parameters.get, ("scheme", "port"))
@@ -58,7 +58,7 @@ class MeshName:
 
 
 def endpoints(cards: Iterable[NodeCard]) -> list[tuple[str, int]]:
-    """The scheme and port of each node that could answer a name."""
+    """The scheme and port of each node's HTTP API that other machines can reach, and so could serve a `.local` name."""
     found: list[tuple[str, int]] = []
     for card in cards:
         with suppress(ValueError):  # another node's URL may be malformed

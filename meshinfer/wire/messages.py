@@ -25,7 +25,7 @@ Seconds = Annotated[float, between(0, 86400)]
 
 @dataclass(frozen=True, slots=True)
 class Suspicion:
-    """The author cannot reach `node`. A card of `node` with a higher incarnation is newer and refutes the suspicion."""
+    """A gossiped report that the sender cannot reach `node`. A card of `node` with a higher incarnation refutes it."""
 
     node: WireNodeId
     incarnation: Count
@@ -39,7 +39,7 @@ class Announcement:
     links: Annotated[tuple[Link, ...], sized(0, 256)] = ()
     suspects: Annotated[tuple[Suspicion, ...], sized(0, 64)] = ()
     more_models: Annotated[bytes, sized(0, 64 * 1024)] = b""
-    """The models and versions that exceed the card's limits (`mesh.model_overflow`)."""
+    """The node's stored models and versions that do not fit on its card, in encoded form (`mesh.model_overflow`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ VIEW_DIGESTS = "view-digests"
 
 @dataclass(frozen=True, slots=True)
 class ViewDigests:
-    """Reply: a digest for each slice of the peer's view (`mesh.view.SLICES`). The request is empty."""
+    """Reply to an empty request: a digest of each hash bucket of the announcements known (`mesh.view.SLICES`)."""
 
     digests: Annotated[tuple[Annotated[bytes, sized(8, 8)], ...], sized(1, 256)]
 
@@ -66,12 +66,12 @@ PULL_VIEW = "view"
 
 @dataclass(frozen=True, slots=True)
 class PullView:
-    """Request: the peer's announcements that are missing from `known` or newer."""
+    """Request: send the node announcements that the caller lacks, or that are newer than those listed in `known`."""
 
     known: Annotated[tuple[tuple[WireNodeId, Count, Count], ...], sized(0, 2048)]
     """The (node, incarnation, version) of each announcement that the caller already has."""
     slices: Annotated[tuple[Annotated[int, between(0, 255)], ...], sized(0, 256)] = ()
-    """Restricts the reply to nodes in these slices of the view (`mesh.view.SLICES`). Empty selects all nodes."""
+    """Restricts the reply to these hash buckets of node ids (`mesh.view.SLICES`). Empty selects all nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class ViewPulled:
 
 
 PING = "ping"
-"""The peer returns the payload unchanged. This measures the round trip of a small message and shows that the peer lives."""
+"""The RPC method that echoes its payload. It measures the round-trip time, and shows that the peer is alive."""
 
 PING_FOR_ME = "ping-req"
 
@@ -116,7 +116,7 @@ class Place:
     placement: Placement | None = None
     """Use exactly this placement instead of planning one."""
     out_of_reach: Annotated[tuple[WireNodeId, ...], sized(0, 256)] = ()
-    """Nodes that the origin cannot reach, though others can. The origin could not use an instance on them."""
+    """Nodes that the planner must avoid, because the origin cannot reach them, although other nodes can."""
     replaces: bool = False
     """If the model runs with another placement, change that instance instead of adding one."""
     deleted_epoch: Epoch = 0
@@ -132,15 +132,15 @@ class Place:
     is_fixed: bool = False
     """Whether a user chose the placement, so that it is not moved for speed. See `Placement.is_fixed`."""
     copy_depth: Annotated[int, between(0, 2**53)] = 0
-    """Positive for an extra instance that is added for speed. See `Placement.copy_depth`."""
+    """Positive if this adds a further instance of the model to serve requests in parallel (`Placement.copy_depth`)."""
     keeps_order: bool = False
-    """Whether to keep the node order of the replaced pipeline, and move stage boundaries only as far as memory requires."""
+    """Whether to keep the replaced pipeline's node order, and move stage boundaries only as far as memory requires."""
     wanted: Reservation | None = None
-    """What the load asks for, of which this request may be a fallback. None: what the instance has wanted so far."""
+    """The context and concurrency originally requested, which this attempt may reduce. None keeps the instance's."""
 
     @property
     def as_load(self) -> Place:
-        """The request with `wanted` set. Its sizes stay if they are set already."""
+        """A copy of the request with `wanted` filled in. A context and concurrency already in `wanted` are kept."""
         if self.placement:
             return replace(self, wanted=replace(self.placement, wanted=None).asked)
         sizes, kv_cache = self.wanted or self.workload, self.constraints.kv_cache
@@ -150,7 +150,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Placed:
-    """Reply: the instance that exists or is being loaded."""
+    """The planner's reply to `Place`: the model's instance, which already existed or is now being loaded."""
 
     instance_id: WireInstanceId
     epoch: Epoch
@@ -163,7 +163,7 @@ CHOICE = "choice"
 
 @dataclass(frozen=True, slots=True)
 class ChosenPlacement:
-    """Request and reply: the placement that a user last chose for a model, as far as the sender knows."""
+    """The placement that a user last chose for a model, as far as the sender knows. Nodes exchange it in calls."""
 
     model_id: WireModelId
     at_ms: Annotated[int, between(0, 2**62)]
@@ -203,8 +203,7 @@ class LeaseAnswer:
     lapses_in_seconds: Seconds = 0.0
     """The lease expires after this time unless it is committed."""
     newest_epoch: Epoch = 0
-    """If the epoch was stale: the newest epoch of this instance that the node has seen. If the instance was deleted: its
-    last epoch (see `Deletion`)."""
+    """The instance's newest epoch known to the node, if the lease was refused as stale or because of a deletion."""
     is_deleted: bool = False
     """The instance was deleted after this placement attempt began. The planner must stop."""
     why: Annotated[str, sized(0, 2048)] = ""
@@ -265,12 +264,12 @@ class IdleTime:
     is_idle: bool
     seconds: Annotated[float, finite(0)] = 0.0
     unused_seconds: Annotated[float, finite(0)] | None = None
-    """The actual time without sessions, as `seconds` is inflated for extra instances. If None, use `seconds`."""
+    """The real idle time. For an extra instance, `seconds` is inflated so that it is evicted first. None if equal."""
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """Reply: done. `freed_bytes` is the memory that was freed."""
+    """The reply to a call that has no other result. `freed_bytes` is the memory that the call freed, if any."""
 
     freed_bytes: Annotated[int, at_least(0)] = 0
 
@@ -296,20 +295,20 @@ class OpenChannel:
 
 @dataclass(frozen=True, slots=True)
 class ChannelOffer:
-    """What a dialler needs: addresses, the certificate to pin, and a token, which works once and expires."""
+    """What a caller needs to open a TLS channel: addresses, the certificate to pin, and an expiring one-time token."""
 
     hosts: Annotated[tuple[Annotated[str, sized(1, 64)], ...], sized(1, 32)]
     port: Annotated[int, between(1, 65535)]
     certificate_der: Annotated[bytes, sized(1, 4096)]
     token: Annotated[bytes, sized(16, 64)]
     loads: bool = False
-    """The accepting process is loading layers and may answer late."""
+    """Whether the accepting runner is still loading its layers, and so may be slow to answer the connection."""
     shared_port: Annotated[int, between(0, 65535)] = 0
-    """The port at which the acceptor's agent passes connections on (`transport.shared_port`), or 0 if it does not."""
+    """The agent's port that forwards connections to the accepting process (`transport.shared_port`). 0 if none."""
     ticket: RouteTicket | None = None
-    """Set by the dialler's own agent, which then finds a route if the process's port is blocked (`transport.router`)."""
+    """Lets the dialler ask its own agent for another route if a firewall blocks `port` (`transport.router`)."""
     is_movable: bool = False
-    """The open channel can move to another path (`transport.moving`)."""
+    """Whether the open channel can migrate to another network path without losing data (`transport.moving`)."""
 
 
 # --- links --------------------------------------------------------------------------------------
@@ -319,20 +318,20 @@ LINK_PROBE = "link-probe"
 
 @dataclass(frozen=True, slots=True)
 class LinkProbe:
-    """Dialler → acceptor: offer a direct channel over which the dialler can measure the link."""
+    """Asks a node to accept a direct connection, over which the caller measures latency and bandwidth."""
 
     certificate_der: Annotated[bytes, sized(1, 4096)]
     bulk_bytes: Annotated[int, between(0, 2**40)]
-    """Limit for all bursts together; 0: measure round trips only."""
+    """The total bytes that the probe may send to measure bandwidth. With 0, it measures only round trips."""
     decides_path: bool = False
-    """Whether the probe decides between two network paths. If so, even a busy node allows its bandwidth bursts."""
+    """Whether the probe chooses between two network paths. If so, even a busy node allows the bandwidth test."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkProbeOffer:
-    """Reply: the channel, and how much of the requested `bulk_bytes` is allowed.
+    """Reply to `LinkProbe`: the channel to dial, and how many bytes the bandwidth test may send.
 
-    A node allows no bursts while it is busy or when its budget is used up.
+    A node allows 0 bytes while it is busy, or when its budget for such tests is used up.
     """
 
     offer: ChannelOffer
@@ -344,7 +343,7 @@ LINK_REPORT = "link-report"
 
 @dataclass(frozen=True, slots=True)
 class LinkReport:
-    """The caller's measurement of the link from callee to caller, which the callee publishes. 0 or empty: not measured."""
+    """The caller's measurement of the link from callee to caller, for the callee to publish. 0 means not measured."""
 
     bandwidth_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Rate at which the callee's bytes arrived at the caller."""
@@ -415,14 +414,14 @@ class ModelFile:
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo:
-    """Reply: a stored model's card and files."""
+    """Reply to `ModelInfoRequest`: a stored model's layer sizes and costs (its model card), and its list of files."""
 
     card: ModelCard
     files: Annotated[tuple[ModelFile, ...], sized(1, 1024)]
     pulled_at_ms: Annotated[int, between(0, 2**53)] = field(default=0, compare=False)
-    """When a pull last found these files at their source, in Unix time. Of two versions, the mesh uses the later one."""
+    """When a pull last confirmed these files at their source, in Unix time. The version with the later time wins."""
     repository: Annotated[str, sized(0, 200)] = field(default="", compare=False)
-    """The hub repository that the model was pulled from, so that a node that copied it can look for a newer revision."""
+    """The Hugging Face repository of the model, so that a node that copied it from a peer can check for updates."""
     lineage: Lineage = field(default="", compare=False)
 
 
@@ -459,11 +458,11 @@ class ShareRequest:
     start: Annotated[int, between(0, 1023)]
     end: Annotated[int, between(1, 1024)]
     is_staged: bool
-    """Whether the caller temporarily holds some of the model's weight files, and no other node has the model."""
+    """Whether the caller holds only some weight files, temporarily, and no other node has the model to fetch from."""
     rank: Annotated[int, between(0, 63)] = 0
     ranks: Annotated[int, between(1, 64)] = 1
     keeps_unused: bool = False
-    """Also keep the tensors that no stage reads, so that the mesh has the model's complete files."""
+    """Whether to also store the tensors that no stage uses, so that the nodes together have the model's whole files."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,19 +493,19 @@ MAX_SMALLER_MODELS = 32
 
 @dataclass(frozen=True, slots=True)
 class SmallerModel:
-    """Another quantisation in the repository of a `HubModel`."""
+    """A smaller quantisation of a model, from the same Hugging Face repository."""
 
     model_id: WireModelId
     size_share: Annotated[float, between(0, 1)]
-    """The size of its weights, as a fraction of the `HubModel`'s weights."""
+    """The size of this quantisation's weights, as a fraction of the requested model's."""
 
 
 @dataclass(frozen=True, slots=True)
 class HubModel:
-    """A hub model that no node stores. Reply to a `ModelInfoRequest`, from a node that reaches the hub."""
+    """A Hugging Face model that no node stores. A node that reaches the hub sends it in reply to `ModelInfoRequest`."""
 
     card: ModelCard
-    """The model card, identical to the one that a pull would produce."""
+    """The model's layer sizes and costs, exactly as they would be computed after downloading it."""
     download: HubDownload
     smaller: Annotated[tuple[SmallerModel, ...], sized(0, MAX_SMALLER_MODELS)] = ()
     """The quantisations to offer if the model does not fit, largest first."""
@@ -541,24 +540,24 @@ class PiecesRequest:
     digest: Annotated[str, sized(1, 128)]
     certificate_der: Annotated[bytes, sized(1, 4096)]
     is_spare: bool = False
-    """Nobody waits for the pieces, so they may be sent at a low priority."""
+    """Whether the pieces are only a spare copy for a failover, so that they may be sent at a low priority."""
 
 
 @dataclass(frozen=True, slots=True)
 class PiecesOffer:
-    """Reply: the channel, and which pieces the node has."""
+    """Reply to `PiecesRequest`: the channel to dial, and which pieces of the model's files the node has."""
 
     offer: ChannelOffer | None
     """The channel to dial, or None if the node has the model's files but has not indexed them yet."""
     index_bytes: Annotated[int, between(0, 2**26)] = 0
-    """Size of the encoded index, which is read like a file of the model with the name `pieces`."""
+    """Size of the encoded list of the model's pieces. The caller fetches that list like a model file named `pieces`."""
     index_checksum: Annotated[bytes, sized(0, 16)] = b""
     held: Annotated[bytes, sized(0, 128 * 1024)] = b""
     """A bitmap of the pieces that the node has, indexed by piece number."""
     hub_source: Annotated[str, sized(0, 4096)] = ""
     """The files' source as `ADDRESS owner/name@revision`, if the node pulled them from a hub.
 
-    The files are never requested from a different hub.
+    The caller may download pieces from there too, but only if it is configured to use the same hub.
     """
 
 
@@ -569,7 +568,7 @@ CACHE = "cache"
 
 @dataclass(frozen=True, slots=True)
 class CacheRequest:
-    """Request: apply the caller's cache rules.
+    """Asks a node to apply the caller's on/off switch and clear times for the prefix cache.
 
     Unlike gossip, it is acknowledged, with a `prefix_cache.privacy.CacheReport`.
     """
@@ -584,7 +583,7 @@ class CacheRequest:
 
 @dataclass(frozen=True, slots=True)
 class CallError:
-    """An error that a handler raised, as it is sent to the caller."""
+    """An error that an RPC handler raised, serialised for the caller."""
 
     code: Annotated[str, sized(1, 32)]
     what: Annotated[str, sized(0, 4096)]

@@ -22,7 +22,7 @@ class DeleteCopies:
 
 @dataclass(frozen=True, slots=True)
 class CopiesReport:
-    """The result of a deletion on one node."""
+    """What one node did when it was asked to delete its copies of a model."""
 
     deletes: bool = False
     """Whether the node has deleted weights, or will do so."""
@@ -44,4 +44,4 @@ class SourceChecked:
     pulled_at_ms: Annotated[int, between(0, 2**53)] = 0
     """When the stored version was pulled; 0 if the model is no longer stored or no longer follows its source."""
     refusal: Annotated[str, sized(0, 1024)] = ""
-    """Why the outdated version cannot be replaced."""
+    """Why the node cannot update its outdated copy of the model from the source. Empty if nothing prevents it."""

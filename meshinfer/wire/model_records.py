@@ -1,4 +1,4 @@
-"""What users have decided for the whole mesh: models' names, settings, loads and deletions, keys, and its name. Pure.
+"""Records of users' decisions, replicated to all nodes: model names and settings, loads, keys, the mesh's name. Pure.
 
     kind       key          meaning
     ─────────  ───────────  ───────────────────────────────────────────────────────────────────────
@@ -34,7 +34,7 @@ RECORDS = "model-records"
 OWN, PRIVATE, PULLED, UNLISTED, DELETION = "own", "private", "pulled", "unlisted", "deletion"
 OWN_KINDS = (OWN, PRIVATE)
 BY_OTHER = "by another laptop"
-"""The label of a tombstone for an `own` model that its maker has not deleted."""
+"""Marks a user-defined model as deleted on a laptop that did not create it. Its creator then keeps a private copy."""
 LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
 KEEP_ALIVE = "keep-alive"
 LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY, KEEP_ALIVE)
@@ -46,7 +46,7 @@ MAX_LABEL_CHARACTERS = 64
 MAX_RECORD_JSON_BYTES = 240 * 1024
 """Size limit for one record, which must fit in a control message."""
 MAX_KNOWN_RECORDS = 1024
-"""Maximum digests in `RecordsRequest.known`. A node with more records receives some of them again."""
+"""Maximum digests in `RecordsRequest.known`. A node with more records is sent some that it already has."""
 MAX_CLOCKS = 64
 """Maximum entries in `RecordsReply.clocks`. Each takes about 70 bytes of a control message."""
 
@@ -68,7 +68,7 @@ class ModelSettings:
 
     @property
     def options(self) -> dict[str, Any]:
-        """The `parameters` that a request can set too."""
+        """The default `parameters` without the internal ones, which leaves those that a request can override."""
         return {name: value for name, value in self.parameters.items() if name not in (_RECIPE, _WEIGHTS_ONLY)}
 
     @property
@@ -93,7 +93,7 @@ class ModelSettings:
         return replace(self, parameters=self.parameters | {_WEIGHTS_ONLY: True})
 
     def over(self, base: ModelSettings) -> ModelSettings:
-        """The merged settings. `base` supplies each value that is unset here."""
+        """Merge these settings over `base`, which supplies each value that is unset here."""
         if self.is_weights_only:
             return self
         return ModelSettings(
@@ -134,7 +134,7 @@ class ModelRecord:
 
 @dataclass(frozen=True, slots=True)
 class RecordsRequest:
-    """Asks for the records whose digests are greater than `after` and not `known`."""
+    """Asks a peer for its replicated records, except those whose digests are in `known`. `after` is a page cursor."""
 
     known: Annotated[tuple[str, ...], sized(0, MAX_KNOWN_RECORDS)]
     after: str = ""
@@ -142,7 +142,7 @@ class RecordsRequest:
 
 @dataclass(frozen=True, slots=True)
 class RecordsReply:
-    """As many records as fit, in the order of their digests."""
+    """One page of a node's replicated records: as many as fit in a message, in the order of their digests."""
 
     records: tuple[ModelRecord, ...]
     continues_after: str = ""
@@ -150,4 +150,4 @@ class RecordsReply:
     clocks: Annotated[
         tuple[tuple[WireNodeId, Annotated[int, between(-(2**53), 2**53)]], ...], sized(0, MAX_CLOCKS)
     ] = ()
-    """The present Unix time in milliseconds on the sender's clock, and on the other clocks that it knows."""
+    """The current Unix time in milliseconds on each node's clock that the sender knows, its own included."""

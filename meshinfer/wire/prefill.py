@@ -27,15 +27,15 @@ MAX_ACTIVATION_BYTES = SHARED_CHUNK_BYTES
 """Size limit for the activations of one chunk of a shared prefill."""
 
 SnapshotUse = Literal["", "planned", "rolling"]
-"""The kind of state snapshot at the end of a chunk, or empty for none.
+"""Which state snapshot to store after a chunk: none, one that later prompts may reuse, or a periodic one.
 
-Only the latest two rolling snapshots are kept.
+Only the latest two periodic (rolling) snapshots are kept.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class PackedTensor:
-    """A tensor in a record."""
+    """A tensor with its data as bytes, so that it can be embedded in a msgpack message."""
 
     dtype: Annotated[str, sized(1, 16)]
     shape: Annotated[tuple[Count, ...], sized(0, MAX_DIMENSIONS)]
@@ -58,7 +58,7 @@ PackedTensors = Annotated[tuple[PackedTensor, ...], sized(0, MAX_TENSORS)]
 
 @dataclass(frozen=True, slots=True)
 class PrefillOpened:
-    """The reply to `OpenPrefill`."""
+    """A runner's reply to `OpenPrefill`: how much of the prompt it has cached, and which chunk sizes it accepts."""
 
     session_id: WireSessionId
     kind: CacheKind
@@ -76,7 +76,7 @@ class PrefillOpened:
     snapshots: Annotated[tuple[Count, ...], sized(0, 16)] = ()
     """The positions at which a session would take state snapshots, starting with the end of the prompt."""
     largest_chunk_tokens: Count = 0
-    """The largest chunk size, subject to `most_scores`."""
+    """The largest prefill chunk that the runner accepts. Late in a long prompt, `most_scores` may limit it further."""
     most_scores: Count = 0
     """Limit for a chunk's attention scores, counted as its length × its end position. 0 means no limit."""
 
@@ -99,7 +99,7 @@ class PrefillChunk:
         return self.start + self.tokens
 
     def blocks(self, names: BlockNames) -> list[tuple[BlockName, str]]:
-        """The blocks that this chunk completes, each with its `KvBlock.series`."""
+        """The KV blocks to store after this chunk, each with its `KvBlock.series` (set for rolling snapshots)."""
         first = self.start - self.start % BLOCK_TOKENS + BLOCK_TOKENS
         found = [(names.name(end), "") for end in range(first, self.end + 1, BLOCK_TOKENS)]
         if self.snapshot or (self.end == len(names.tokens) and self.end % BLOCK_TOKENS):
@@ -116,7 +116,7 @@ class ChunkComputed:
     tokens: Count
     seconds: Annotated[float, finite(0)]
     has_sessions: bool
-    """The runner is no longer idle, so the origin should end the shared prefill."""
+    """Whether the runner now has sessions of its own to serve, so that the origin should end the shared prefill."""
     activations: PackedTensors = ()
 
 
@@ -150,7 +150,7 @@ class HelpingRunner:
     epoch: Epoch
     """The epoch of the runner's instance, or 0 if the runner belongs to no instance."""
     placement: Placement
-    """The runner's placement, reduced to the runner's own seat."""
+    """The placement that the runner was loaded with, with all seats but its own removed."""
 
 
 @dataclass(frozen=True, slots=True)

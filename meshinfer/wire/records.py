@@ -1,4 +1,4 @@
-"""Records that an origin exchanges with the runners of an instance.
+"""The messages ("records") that a request's origin exchanges with the runners of an instance.
 
     origin → first stage             OpenSession, CancelSession
     first stage → origin             Prefilled
@@ -98,12 +98,9 @@ class Sampling:
     dry_last_n: Annotated[int, between(-1, 2**31 - 1)] = -1
     """How many of the latest tokens DRY searches. −1: all."""
     dry_breakers: Annotated[bytes, sized(0, MAX_BREAKER_BYTES)] = b""
-    """A bitmap of the DRY sampler's sequence breakers, lowest token id first.
-
-    It is a bitmap because there are thousands.
-    """
+    """The DRY sampler's sequence breakers, as a bitmap over token ids, because there can be thousands of them."""
     min_tokens: Annotated[int, between(0, 2**31 - 1)] = 0
-    """No stop token is sampled before this index."""
+    """The minimum length of the response, in tokens. Stop tokens are suppressed until then."""
 
 
 MAX_OUTLINE_TURNS = 256
@@ -128,13 +125,14 @@ class PromptOutline:
 
 
 BATCH_PRIORITY = 2**20
-"""The priority of a batch's requests, which is below that of all others."""
+"""The priority of requests from the Batch API. It is the least urgent of all."""
 
 
 def priority_class(priority: int) -> int:
-    """Interactive, ordinary, unhurried or batch, in ascending order.
+    """Map a priority to its class: −1 for interactive, 0 for ordinary, 1 for low-priority and 2 for batch requests.
 
-    A limit on a queue counts only the requests of the same or a more urgent class, so a script cannot lock a chat out.
+    A queue's length limit counts only requests of the same or a more urgent class, so that a script's many requests
+    cannot lock out a chat.
     """
     return (priority > 0) - (priority < 0) + (priority >= BATCH_PRIORITY)
 
@@ -155,30 +153,30 @@ class OpenSession:
     stop_token_ids: Annotated[tuple[TokenId, ...], sized(0, 64)]
     sampling: Sampling
     resumed: bool = False
-    """Whether the session is reopened, perhaps from an older epoch.
+    """Whether the origin is reopening an interrupted session, for example after a failover.
 
     All stages then report how much of the session they still have cached.
     """
     has_grammar: bool = False
     """The last stage has a grammar for this session (`UseGrammar`) and samples only tokens that it allows."""
     shares_caches: bool = True
-    """Whether the session reads from and adds to the prefix cache. False for measurements."""
+    """Whether the session reads from and adds to the prefix cache. False for benchmarks."""
     client: Annotated[str, sized(0, 64)] = ""
     """Identifies the client program among this origin's clients, for fair queueing."""
     guesses: bool = True
-    """Whether the session may use speculative decoding. False for measurements, whose text is often repetitive."""
+    """Whether the session may use speculative decoding. False for benchmarks, whose text is often repetitive."""
     outline: PromptOutline = PromptOutline()
     stores_cache: bool = False
     """Whether the session's KV cache may be written to disk."""
     images: PromptImages = ()
-    """The images whose image ids appear in `token_ids`."""
+    """The prompt's images. In `token_ids`, their positions hold ids that derive from each image's hash."""
     cache_salt: CacheSalt = ""
     yields: bool = False
-    """Whether the session may only run alone, failing with `queue_full` otherwise (`sessions.idle_prefill`)."""
+    """Whether this is an optional prefill (`sessions.idle_prefill`), which any other session ends with `queue_full`."""
     scores_from: Position = 0
     """The first prompt position whose log-probability is returned in `PromptScores`. 0 disables prompt scoring."""
     takeover: Annotated[int, at_least(0)] = 0
-    """Above 0, a new origin continues the session. It replaces an open session with the same id and a lower number."""
+    """Positive after a new origin took the request over. An open session with this id and a lower value is replaced."""
     priority: Annotated[int, between(-BATCH_PRIORITY, BATCH_PRIORITY)] = 0
     """A session with a lower number is more urgent, and preempts others."""
 
@@ -200,7 +198,7 @@ class OpenPrefill:
 
     session_id: WireSessionId
     token_ids: Annotated[tuple[TokenId, ...], sized(1, 2**22)]
-    """The prompt without its last token, or up to its first image."""
+    """The tokens to prefill: the prompt without its last token, or only the text before its first image."""
     first_layer: LayerIndex
     end_layer: LayerIndex
     outline: PromptOutline = PromptOutline()
@@ -222,21 +220,21 @@ class UseGrammar:
     grammar: Annotated[str, sized(1, MAX_GRAMMAR_CHARS)]
     """The grammar, in llguidance's format."""
     emitted_ids: Annotated[tuple[TokenId, ...], sized(0, 2**22)] = ()
-    """The tokens emitted so far if the session is reopened. They match the beginning of the grammar."""
+    """If the session is reopened, the tokens generated so far. The grammar is advanced over them first."""
     stop_token_ids: Annotated[tuple[TokenId, ...], sized(0, 64)] = ()
     """The stop tokens, which are allowed only where the grammar is complete."""
 
 
 @dataclass(frozen=True, slots=True)
 class GrammarReady:
-    """Last stage → origin: the session can be opened."""
+    """Last stage → origin: the session's grammar is compiled, so the origin may now open the session."""
 
     session_id: WireSessionId
 
 
 @dataclass(frozen=True, slots=True)
 class AskLayout:
-    """Origin → first stage: which tokens does an image of this size have? It opens no session."""
+    """Origin → first stage: asks which tokens represent an image of this size. No session is opened."""
 
     session_id: WireSessionId
     width: Side
@@ -245,7 +243,7 @@ class AskLayout:
 
 @dataclass(frozen=True, slots=True)
 class LayoutReply:
-    """First stage → origin: the reply to `AskLayout`."""
+    """First stage → origin: the tokens that represent an image of the size given in `AskLayout`."""
 
     session_id: WireSessionId
     layout: ImageLayout
@@ -261,7 +259,7 @@ class ImageWanted:
 
 @dataclass(frozen=True, slots=True)
 class ImageFile:
-    """Origin → first stage: the reply to `ImageWanted`."""
+    """Origin → first stage: the image file that the stage requested with `ImageWanted`."""
 
     session_id: WireSessionId
     image: Image
@@ -275,12 +273,12 @@ class Prefilled:
     tokens: Position
     total: Position
     waiting: bool = False
-    """The session is queued or preempted. The record then only shows that the instance makes progress."""
+    """Whether the session is queued or preempted. If so, this message only shows that the instance is alive."""
 
 
 @dataclass(frozen=True, slots=True)
 class DraftCounts:
-    """Numbers of draft tokens of speculative decoding."""
+    """How many draft tokens speculative decoding has proposed, and how many of them were accepted."""
 
     proposed: Position = 0
     accepted: Position = 0
@@ -302,13 +300,13 @@ class Token:
     """Index among the session's emitted tokens, from 0. The origin uses it to drop duplicates and to detect gaps."""
     token_id: TokenId
     finish: Literal["", "stop", "length"]
-    """stop: the token is one of `stop_token_ids`. length: `max_new_tokens` is reached."""
+    """Why this is the last token, or empty. `stop`: it is a stop token. `length`: `max_new_tokens` is reached."""
     logprob: Logprob | None = None
     top_logprobs: TopLogprobs = ()
     cached_tokens: Position = 0
     """The number of prompt tokens that every stage had cached. Set only on the first token."""
     drafts: DraftCounts | None = None
-    """What this token adds to the session's draft token counts. Set only in a speculative step."""
+    """The proposed and accepted draft tokens to add to the session's totals. None outside speculative steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +336,7 @@ MAX_OPEN_BATCHES = 256
 
 @dataclass(frozen=True, slots=True)
 class EmbedBatch:
-    """Origin → embedder: compute these inputs of one request."""
+    """Origin → runner of an embedding model or reranker: compute one batch of a request's inputs."""
 
     session_id: WireSessionId
     """The batch's id, unique within its channel."""
@@ -348,7 +346,7 @@ class EmbedBatch:
     is_bulk: bool = False
     """Whether the batch is part of a large request, which short requests may overtake."""
     gives_way: bool = True
-    """Whether the batch may be held back while a chat runs on the runner's node."""
+    """Whether this embedding batch may be throttled while a language model is generating on the runner's node."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ FinishReason = Literal["stop", "length"]
 
 @dataclass(frozen=True, slots=True)
 class RanOn:
-    """The instance that computed a token."""
+    """Identifies the instance, epoch and placement that computed a token."""
 
     instance_id: InstanceId
     epoch: int
@@ -29,10 +29,10 @@ class RanOn:
 
 @dataclass(frozen=True, slots=True)
 class Takeover:
-    """Marks a request that another origin began (`jobs`)."""
+    """Marks a background request that this node continues after its previous origin was lost or left (`jobs`)."""
 
     epoch: int
-    """The epoch of the request's journal. The session replaces an open one with the same id and a lower epoch."""
+    """A counter that rises with each takeover. The new session replaces an open one with its id and a lower count."""
     ran_on: RanOn | None = None
 
 
@@ -47,7 +47,7 @@ class GenerateRequest:
     stop_token_ids: tuple[int, ...]
     sampling: Sampling
     workload: Workload
-    """What to reserve if the model has to be placed for this request."""
+    """The context length and concurrency to reserve if the model must be loaded for this request."""
     deadline_seconds: float = 0.0
     """Time limit for the whole request, after which it fails with `deadline_exceeded`. 0 means no limit."""
     grammar: str = ""
@@ -68,7 +68,7 @@ class GenerateRequest:
     stores_cache: bool = True
     """Whether the client allows the request's KV cache to be written to disk."""
     images: tuple[PromptImage, ...] = ()
-    """The images whose image ids appear in `prompt_ids`."""
+    """The prompt's images. In `prompt_ids`, their positions hold ids that derive from each image's hash."""
     image_files: tuple[Image, ...] = field(default=(), repr=False)
     """The image files, one for each digest in `images`."""
     cache_salt: str = ""
@@ -79,22 +79,22 @@ class GenerateRequest:
     """Whether to return the prompt's log-probabilities, in `Generated.prompt_scores` of the first token."""
     takeover: Takeover | None = None
     priority: int = 0
-    """See `OpenSession.priority`."""
+    """The request's priority. A lower number is more urgent, and preempts higher numbers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """No token yet, but the request is alive: the model is being placed or loaded, or the prompt is long."""
+    """A progress event for a request that is waiting for a model load, a slot, its prefill or a failover."""
 
     phase: Literal["planning", "placing", "loading", "queued", "prefill", "repairing"]
     done: float
     """The completed fraction of the phase, from 0 to 1."""
     waits_for: str = ""
-    """During a repair, the names of the absent nodes for which the response is waiting."""
+    """During a failover, the names of the absent nodes for which the response is waiting."""
     seconds_left: int = 0
     """Estimated time until the model is loaded, or 0 if unknown. Set only while loading."""
     interruption: Interruption | None = field(default=None, compare=False)
-    """Which nodes were lost and what happens next. Set only while repairing."""
+    """Which nodes were lost and what happens next. Set only during a failover."""
 
 
 class PackedLogprobs:
@@ -127,7 +127,7 @@ class Generated:
     node_ids: tuple[NodeId, ...] = field(default=(), compare=False)
     """The nodes that computed this token, in pipeline order."""
     drafts: DraftCounts | None = field(default=None, compare=False)
-    """What this token adds to the response's draft token counts. Set only in a speculative step."""
+    """The proposed and accepted draft tokens to add to the response's totals. None outside speculative steps."""
     helper_ids: tuple[NodeId, ...] = field(default=(), compare=False)
     """The helper nodes that computed some layers of the prompt in a shared prefill (`sessions.shared_prefill`)."""
     is_from_disk: bool = field(default=False, compare=False)
@@ -150,7 +150,7 @@ GenerateEvent = Waiting | Generated | Finished
 
 
 class GenerationFailed(MeshinferError):
-    """A response that had begun cannot continue."""
+    """Raised when a response that has already produced tokens cannot be continued."""
 
     code = "generation_failed"
 

@@ -43,7 +43,7 @@ REMOVED = "this laptop was removed from its mesh. To return, run `meshinfer join
 MAX_MEMBERS, MAX_REMOVED = 512, 1024
 """Limits that keep a roster within one control message.
 
-A node beyond `MAX_MEMBERS` must be given the new join code after a removal.
+A node that does not fit on the member list must be given the new join code by hand after each removal.
 """
 MAX_EARLIER_CODES = 32
 """Number of earlier join codes to keep. Each costs 0.1 s of scrypt at start-up.
@@ -57,7 +57,7 @@ Code = Annotated[str, sized(0, 128)]
 @dataclass(frozen=True, slots=True)
 class HandOverReply:
     only_copies: Annotated[int, between(0, 2**31 - 1)] = 0
-    """The number of files, batches and stored responses that no other laptop has taken. They stay on the removed one."""
+    """The number of files, batches and stored responses that exist only on the removed laptop, and so leave with it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +92,11 @@ class Roster:
     removed: Annotated[tuple[WireNodeId, ...], sized(0, MAX_REMOVED)] = ()
     """The ids of removed nodes, sorted, with one entry for each removal."""
     earlier_codes: Annotated[tuple[Code, ...], sized(0, MAX_EARLIER_CODES)] = field(default=(), repr=False)
-    """The previous join codes, newest first. They admit only existing members."""
+    """The previous join codes, newest first. They admit members that missed a change, but no new node."""
     author: Annotated[str, sized(0, 128)] = ""
-    """The node that has made the code. Empty until the first removal."""
+    """The id of the node that generated the current join code. Empty until a node is first removed from the mesh."""
     signature: Annotated[bytes, sized(0, 128)] = b""
-    """The author's signature of `statement`."""
+    """The signature by `author` over the current join code and the list of removed nodes (`statement`)."""
 
     @property
     def codes(self) -> tuple[str, ...]:
@@ -108,7 +108,7 @@ class Roster:
 
     @property
     def returned_ids(self) -> frozenset[NodeId]:
-        """Members whose identity was once removed. A lost laptop may still hold the same identity."""
+        """Members that were removed once and rejoined with the same key. A lost laptop may still hold that key."""
         return self.member_ids.intersection(self.removed)
 
     @property
@@ -128,15 +128,15 @@ class Roster:
         return replace(self, members=tuple(members))
 
     def without(self, nodes: Iterable[NodeId]) -> Roster:
-        """The roster after the removal of these nodes. It has no code yet."""
+        """The roster with these nodes removed. Its join code is empty, because a new one must still be generated."""
         gone = set(nodes)
         members = tuple(each for each in self.members if each.node_id not in gone)
         return Roster("", members, tuple(sorted((*self.removed, *gone))), self.codes[:MAX_EARLIER_CODES])
 
     def merged(self, other: Roster) -> Roster:
-        """Merge with `other` by the rules in the module docstring. The caller must have verified its signature."""
+        """Merge a peer's roster, whose signature the caller has verified, by the rules in the module docstring."""
         result, entries = self._merged(other), sorted((*self.members, *other.members), key=lambda each: each.protocol)
-        latest = {each.node_id: each.protocol for each in entries}  # either side may have missed a laptop's update
+        latest = {each.node_id: each.protocol for each in entries}  # each member's highest protocol version wins
         return replace(result, members=tuple(replace(each, protocol=latest[each.node_id]) for each in result.members))
 
     def _merged(self, other: Roster) -> Roster:
@@ -148,8 +148,8 @@ class Roster:
             return self
         shared = self.member_ids & other.member_ids
         removed = tuple(sorted((Counter(self.removed) | Counter(other.removed)).elements()))
-        # If each roster has removed a rejoined member separately, the two removals look like one. Such a member
-        # therefore stays only if both rosters list it.
+        # A member may have been removed, and then rejoined. If both rosters removed that member separately, the merged
+        # list shows only one removal. So such a member stays only if both rosters list it as a member.
         usable = [
             each for each in (self, other) if each.removed == removed and shared >= {each.author, *each.returned_ids}
         ]

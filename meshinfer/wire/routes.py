@@ -20,7 +20,7 @@ DIAL_BACK = "dial-back"
 
 @dataclass(frozen=True, slots=True)
 class DialBack:
-    """Request: dial the caller's port, greet it with `token`, and treat the connection as inbound. The reply is empty."""
+    """Asks a firewalled node to connect back to the caller, send `token`, and treat the connection as incoming."""
 
     token: Secret = field(repr=False)
     host: Host
@@ -32,7 +32,7 @@ RELAY = "relay"
 
 @dataclass(frozen=True, slots=True)
 class RelayTo:
-    """Request: connect to `target`, and splice that to the connection that greets with `token`. The reply is empty."""
+    """Asks a node to relay: connect to `target`, and splice that to the caller's connection, which presents `token`."""
 
     token: Secret = field(repr=False)
     target: WireNodeId
@@ -43,16 +43,16 @@ class RelayTo:
 
 @dataclass(frozen=True, slots=True)
 class RouteTicket:
-    """Lets a process ask its own agent for a connection to `peer`. It never leaves the machine."""
+    """A credential with which a child process asks its own agent for a connection to `peer`. It is only local."""
 
     address: Annotated[str, sized(1, 256)]
     """The agent's local socket address, for `system.network.sockets.connect_locally`."""
     secret: Secret = field(repr=False)
     peer: WireNodeId
     skips_own_port: bool = False
-    """The ports of the peer's processes are known to be blocked."""
+    """Whether to skip dialling the remote process's own port, because a firewall is known to block such ports."""
     is_exact: bool = False
-    """Only a connection with the offer's first host will do, because a probe measures that path."""
+    """Whether the connection must use the first offered address, because a link probe is measuring that path."""
 
 
 @dataclass(frozen=True, slots=True)

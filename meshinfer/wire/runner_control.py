@@ -27,13 +27,13 @@ class StepsInFlight:
     micro_batches: Annotated[int, between(1, 4096)]
     """The number of micro-batches over which sessions are spread. More may be used if their lengths differ greatly."""
     prefill_steps: Annotated[int, between(1, 4096)]
-    """Maximum number of prefill steps while other sessions wait for tokens."""
+    """Maximum number of prefill steps in flight while other sessions are decoding."""
     fuses_attention: bool = False
-    """True if memory for attention scores limits no stage, so prefill chunks need not shrink as the context grows."""
+    """True if no stage needs memory for a full attention matrix, so prefill chunks need not shrink with the context."""
     compile_seconds: Annotated[float, finite(0)] = 0.0
     """How much longer than usual a step may take, because stages compile kernels for it."""
     chunk_halvings: Annotated[int, at_least(0)] = 0
-    """How many times to halve prefill chunks: the highest `NodeCard.gpu_interruptions` among the seats' nodes."""
+    """How many times to halve the prefill chunk size, because macOS has aborted long steps on a stage's GPU."""
     weight_bytes: Annotated[int, at_least(0)] = 0
     """Total size of all stages' weights. The first steps after idling may have to page them in."""
     chunk_cost: ChunkCost = field(default_factory=ChunkCost)
@@ -45,19 +45,19 @@ class StepsInFlight:
     With 0, only prompts of equal length share a step. With None, none do.
     """
     first_use_seconds: Annotated[float, finite(0)] = 0.0
-    """Replaces a lower `compile_seconds` for the first step of each shape."""
+    """Extra timeout for the first step with each tensor shape, to compile kernels, if above `compile_seconds`."""
 
 
 @dataclass(frozen=True, slots=True)
 class PrepareEngine:
-    """For a spare runner, before its seat is known: load this engine's library."""
+    """Tells a runner that was started in advance, and has no seat yet, to import this engine's library."""
 
     engine: Annotated[str, sized(1, 32)]
 
 
 @dataclass(frozen=True, slots=True)
 class LoadSeat:
-    """The seat to load. Only `PrepareEngine` may come before it."""
+    """Tells a runner which seat to load. It is the agent's first message, apart from an optional `PrepareEngine`."""
 
     model_path: Annotated[str, sized(1, 4096)]
     instance_id: WireInstanceId
@@ -65,8 +65,10 @@ class LoadSeat:
     placement: Placement
     seat_index: Annotated[int, between(0, 255)]
     bind_host: Annotated[str, sized(1, 64)]
-    """Address at which the runner accepts channels: loopback for a node that serves only itself, else all interfaces.
-    Every channel needs a pinned certificate and a one-time token."""
+    """The runner's listen address: loopback if the node serves only itself, otherwise all interfaces.
+
+    Either way, every incoming channel needs a pinned certificate and a one-time token.
+    """
     prefill_chunk_tokens: Annotated[int, between(1, 65536)]
     memory_limit_bytes: Annotated[int, at_least(0)]
     prefill_bytes: Annotated[int, at_least(0)] = 0
@@ -80,11 +82,11 @@ class LoadSeat:
     cache_path: Annotated[str, sized(0, 4096)] = ""
     """The directory of the node's prefix cache on disk. Empty if the node has none."""
     is_standby: bool = False
-    """Whether the runner is a standby, which warms up but opens no channels until a `Rebind`."""
+    """Whether the runner only preloads the layers for a failover. It opens no channels until it gets a `Rebind`."""
     weight_bytes: Annotated[int, at_least(0)] = 0
     """Size of the weights of the seat's stage, summed over all tensor ranks."""
     holds_scores: bool = True
-    """Whether memory for attention scores limits this seat's prefill chunks.
+    """Whether this seat's engine holds a prefill chunk's full attention matrix in memory, which limits the chunk size.
 
     For the instance as a whole, see `StepsInFlight.fuses_attention`.
     """
@@ -102,7 +104,7 @@ class LoadSeat:
 
 @dataclass(frozen=True, slots=True)
 class ExpectChannel:
-    """Accept a channel from the holder of this certificate's key. The token works once, before it expires."""
+    """Tells a runner to accept one channel from the peer with this certificate, if it presents the token in time."""
 
     role: ChannelRole
     from_seat: Annotated[int, between(-1, 255)]
@@ -136,7 +138,7 @@ class Rebind:
     working_bytes: Annotated[int, at_least(0)] = 0
     """The memory that the planner has budgeted for the KV cache pool plus a prefill, or 0 if unknown."""
     is_standby: bool = False
-    """Whether the runner remains a standby, and only gets a larger KV cache pool."""
+    """Whether the runner stays on standby for a failover, and this message only enlarges its KV cache pool."""
     instance_id: WireInstanceId | None = None
     """The instance to join, or None to keep the current one. A standby may join another instance of its model."""
 
@@ -150,39 +152,36 @@ class OriginGone:
 
 @dataclass(frozen=True, slots=True)
 class ClearCache:
-    """Empty the prefix cache in memory. Running sessions continue, and their caches are not kept."""
+    """Tells a runner to empty its prefix cache in memory. Running sessions continue, but will not be cached."""
 
 
 @dataclass(frozen=True, slots=True)
 class GiveWay:
-    """Notifies an embedder whether a language model on this node has sessions, so that it can hold batches back."""
+    """Tells an embedding model's runner whether a language model is generating on this node, so as to throttle it."""
 
     is_on: bool
 
 
 @dataclass(frozen=True, slots=True)
 class SlowHeartbeats:
-    """Notifies a runner whether its agent is dormant, and so does not expect frequent heartbeats."""
+    """Tells a runner to send heartbeats rarely because the whole mesh is idle, or to return to the normal rate."""
 
     is_on: bool
 
 
 @dataclass(frozen=True, slots=True)
 class FilesStored:
-    """Reports that all of the seat's files are on this node.
-
-    Before this message, some tensors may still be in transfer.
-    """
+    """Tells a loading runner that all of its seat's files have arrived, so that it waits for no more tensors."""
 
 
 @dataclass(frozen=True, slots=True)
 class StopRunner:
-    """Free everything and exit with code 0."""
+    """Tells a runner to free its memory and exit with code 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class TakeConnection:
-    """A connection for this process has arrived at its agent's port. Its descriptor comes with this message."""
+    """Passes a runner an incoming connection that arrived at the agent's port. The message carries the socket."""
 
 
 AgentMessage = (
@@ -221,12 +220,12 @@ class Loading:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """All layers are in memory."""
+    """Tells the agent that the runner has loaded all layers of its seat."""
 
     active_bytes: Annotated[int, at_least(0)]
     """Memory in use according to the engine."""
     resident_bytes: Annotated[int, at_least(0)]
-    """Memory in use according to the kernel."""
+    """The runner's resident memory, according to the operating system."""
     seconds: Annotated[float, finite(0)]
     block_format: Annotated[str, sized(0, 256)] = ""
     """The format of the stage's KV cache blocks (`EngineStage.block_format`)."""
@@ -266,9 +265,9 @@ class Heartbeat:
     recomputed_tokens: Annotated[int, at_least(0)] = 0
     """The total number of tokens that this stage has had to recompute for reopened sessions."""
     kept_bytes: Annotated[int, at_least(0)] = 0
-    """Memory held for reopening sessions: the KV caches of interrupted sessions and the replay logs of running sessions."""
+    """Memory of the in-memory prefix cache, its state snapshots, and the activations logged for a failover."""
     computing_seconds: Annotated[float, finite(0)] = 0.0
-    """Smoothed decode step time on the speed probes' clock (`engine.mlx.machine.platform.Platform.timer`)."""
+    """Smoothed decode step time on the clock that speed probes use. On Linux CPUs, that is the thread's CPU time."""
     prompt_seconds: Annotated[float, finite(0)] = 0.0
     """The duration of the longest prefill step so far.
 
@@ -285,7 +284,7 @@ class Heartbeat:
     decode_factor: Annotated[float, finite(0)] = 1.0
     """Factor by which the current decode step may exceed `step_seconds`, because it attends to more tokens."""
     prompt_factor: Annotated[float, finite(0)] = 1.0
-    """Factor by which the current prefill step may be slower than `prompt_seconds` implies, as it attends to more tokens."""
+    """Factor by which a longer context may make the current prefill step slower than `prompt_seconds` implies."""
     cached_tokens: Annotated[int, at_least(0)] = 0
     """Total tokens in the KV caches of the runner's running sessions."""
     restoring_bytes: Annotated[int, at_least(0)] = 0
@@ -295,9 +294,9 @@ class Heartbeat:
     has_computed_nan: bool = False
     """Whether a CPU runner has produced NaN from finite inputs. A GPU runner fails with `COMPUTED_NAN` instead."""
     step_sessions: Annotated[float, finite(0)] = 1.0
-    """The number of sessions during the timed steps, smoothed in the same way as `step_seconds`.
+    """The average batch size of the decode steps that `step_seconds` measures, smoothed in the same way.
 
-    The current count would not do, because `step_seconds` still reflects a large batch after it has ended.
+    `sessions` cannot replace this value, because `step_seconds` still reflects a large batch after that has ended.
     """
     untimed_steps: Annotated[int, at_least(0)] = 0
     """The number of steps that `step_seconds` excludes, such as prefill chunks."""
@@ -306,7 +305,7 @@ class Heartbeat:
     speculation: SpeculationReport | None = None
     """Speculative decoding statistics. Only the first stage reports them."""
     is_new_shape: bool = False
-    """Whether the current step is the runner's first of its shape, for which a GPU may have to compile many kernels."""
+    """Whether no earlier step had the current step's tensor shape, so that a GPU may have to compile many kernels."""
 
     @property
     def timed_steps(self) -> int:
@@ -332,7 +331,7 @@ class ChannelLost:
     seat: Annotated[int, between(-1, 255)]
     reason: Annotated[str, sized(0, 512)]
     unanswered: bool = False
-    """The channel was never open: the runner dialled that seat and got no answer."""
+    """Whether the channel never opened, because the other seat did not answer the connection attempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,7 +362,7 @@ class RunnerFailed:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionTaken:
-    """Acknowledges the oldest open `TakeConnection`: the agent may close its copy of the socket."""
+    """Acknowledges the oldest pending `TakeConnection`: the runner has the socket, so the agent may close its copy."""
 
 
 RunnerMessage = (

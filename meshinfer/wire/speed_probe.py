@@ -27,7 +27,7 @@ GGUF_KINDS = frozenset(
         "iq1_s", "iq1_m", "iq2_xxs", "iq2_xs", "iq2_s", "iq3_xxs", "iq3_s",
     }
 )  # fmt: skip
-"""The kinds of weights that llama.cpp's probe can measure."""
+"""The weight formats whose speed can be measured with llama.cpp."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Packing:
 
 
 def packing_of(kind: str) -> Packing | None:
-    """The format of weights of `kind`; None for floats.
+    """The bits, group size and mode of the quantised weight format named `kind`. None for float formats.
 
     Raises:
         BadInput: `kind` is unknown.
@@ -93,7 +93,7 @@ class LayerShape:
 
     @classmethod
     def parse(cls, text: str) -> LayerShape:
-        """Parse `576x1536x9x3x49152`: hidden, intermediate, heads, key-value heads, vocabulary. `+delta` adds a recurrence.
+        """Parse `HIDDENxINTERMEDIATExHEADSxKV_HEADSxVOCABULARY`. A suffix like `+delta` adds a kind of recurrent layer.
 
         Raises:
             BadInput: `text` is not five numbers, or they do not fit together.
@@ -111,7 +111,7 @@ class LayerShape:
         return shape.with_recurrences(recurrences)
 
     def with_recurrences(self, names: Iterable[str]) -> LayerShape:
-        """This shape with further recurrences. Names that are not in `RECURRENCES` are left out."""
+        """A copy that also measures these kinds of recurrent layer. Names that are not in `RECURRENCES` are ignored."""
         return replace(self, recurrences=tuple(sorted({*self.recurrences, *names}.intersection(RECURRENCES))))
 
     def __str__(self) -> str:
@@ -156,7 +156,7 @@ was up; the rest is assumed to be usable.
 
 @dataclass(frozen=True, slots=True)
 class MemoryTrial:
-    """How much memory the engine could allocate."""
+    """The result of a test in which the engine allocates memory, to find out how much is really usable."""
 
     asked_bytes: Annotated[int, at_least(0)]
     got_bytes: Annotated[int, at_least(0)]
@@ -165,13 +165,13 @@ class MemoryTrial:
 
     @property
     def usable_bytes(self) -> int:
-        """The requested size, or what was allocated if the trial found a limit."""
+        """The memory that counts as usable: the requested size, or only what was allocated if the test hit a limit."""
         return self.got_bytes if self.stopped_by in {"refused", "pressure"} else self.asked_bytes
 
 
 @dataclass(frozen=True, slots=True)
 class SpeedReport:
-    """The output of a probe, on one line."""
+    """The result of a speed probe process, which prints it as one line of JSON."""
 
     kinds: Annotated[tuple[MeasuredKind, ...], sized(0, 16)]
     memory: MemoryTrial | None

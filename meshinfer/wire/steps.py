@@ -79,9 +79,9 @@ class SessionStart:
     stop_token_ids: Annotated[tuple[TokenId, ...], sized(0, 64)]
     sampling: Sampling
     resumed: bool = False
-    """The session is reopened."""
+    """Whether the session continues an interrupted or preempted one, whose KV cache the stages may still have."""
     has_grammar: bool = False
-    """The last stage has a grammar for this session."""
+    """Whether the last stage must constrain this session's sampling with a grammar that the origin has already sent."""
     snapshots: SnapshotPositions = ()
     """The positions at which stages take a snapshot if a step ends there, most valuable first.
 
@@ -95,14 +95,14 @@ class SessionStart:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What one stage could restore of a session from its node's disk."""
+    """Which prefixes of a session's KV cache one stage could read from disk, and how long that would take."""
 
     positions: Annotated[tuple[Position, ...], sized(1, MAX_STORED)]
     """The positions that the stage can restore, in ascending order. All lie before the session's last token."""
     is_truncatable: bool
-    """Whether the stage can also restore any position before the listed ones."""
+    """Whether the stage can also restore any shorter prefix than those in `positions`, by truncating the KV cache."""
     seconds: Annotated[float, finite(0)]
-    """Expected time to restore the last position."""
+    """The expected time to read the longest prefix in `positions` from disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,14 +117,14 @@ class Kept:
     Equals `position` if it cannot be truncated, as with a sliding window that has wrapped.
     """
     replays: bool = False
-    """Whether the stage still has its outputs for all cached tokens and can send them again."""
+    """Whether the stage has logged its output activations for all cached tokens, and can resend them."""
     replays_from: Position = 0
-    """If not 0, the stage can replay its outputs only from this position on."""
+    """If not 0, the stage has logged its output activations only from this token position on."""
     snapshots: SnapshotPositions = ()
-    """Snapshot positions below `lowest`, from which the stage can also resume computing."""
+    """The token positions below `lowest` at which the stage has a state snapshot, and so can also resume computing."""
     stored: Stored | None = None
     token_seconds: Annotated[float, finite(0)] = 0.0
-    """Time in which the stage prefills a token; 0: unknown."""
+    """The stage's measured prefill time per token, or 0 if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,11 +139,11 @@ class DiskRestore:
     positions: Annotated[tuple[Position, ...], sized(1, MAX_STAGES)]
     """The position up to which each stage restores the KV cache, or 0 for a stage that reads nothing."""
     most_seconds: Annotated[float, finite(0)]
-    """A stage stops reading after this time."""
+    """The time limit for each stage's read from disk."""
     collects: bool = False
     """Whether this is the restore's second step, which collects the stages' reports."""
     reports: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
-    """What the earlier stages have cached after the restore. Only stages that read from disk add a report."""
+    """The new cache hit of each stage that has read from disk. Each appends its own as the step passes."""
 
 
 Part = Literal["compute", "replay", "skip"]
@@ -172,33 +172,32 @@ class StepControl:
     """
     started: Annotated[tuple[SessionStart, ...], sized(0, MAX_STARTED)] = ()
     ended: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
-    """Sessions that have ended, including those that the last stage ended. Stages keep their caches while they have
-    memory."""
+    """Sessions that have ended since the previous step. Stages move their KV caches to the prefix cache."""
     forgotten: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
-    """Ended sessions whose KV cache is discarded: their logits were NaN, or they are measurements."""
+    """Ended sessions whose KV cache is discarded instead of cached: their logits were NaN, or they were benchmarks."""
     recalls: bool = False
     """Whether this step is a prefix cache lookup (a recall step), in which `rows` is one session with all its tokens.
 
     The stage computes nothing, but assigns the session's cached prefix to `cache`.
     """
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
-    """In a prefix cache lookup, the reports of the stages before this one."""
+    """In a prefix cache lookup, the cache hit of each earlier stage. Every stage appends its own."""
     parts: Annotated[tuple[Part, ...], sized(0, MAX_STAGES)] = ()
     """Each stage's action, in a step that brings one session's KV caches to the same position on all stages.
 
     Only a stage that computes receives activations. Empty for a normal step, in which all stages compute.
     """
     feeds_head: bool = False
-    """The last stage gives the hidden states of the step's only session to the model's MTP head (`pipeline.speculation.mtp`)."""
+    """Whether the last stage passes this step's hidden states to the MTP head. The step then has only one session."""
     wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
     """Number of draft tokens that the MTP head should propose for the session's next step."""
     looks_on_disk: bool = False
     """Whether a prefix cache lookup also checks the disk and reports `Kept.stored`."""
     restore: DiskRestore | None = None
     saves_states: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
-    """Sessions of which the stages write a rolling snapshot to disk (`pipeline.caching.rolling_snapshots`)."""
+    """Sessions for which all stages write a periodic state snapshot to disk (`pipeline.caching.rolling_snapshots`)."""
     skips_states: Annotated[tuple[SessionNumber, ...], sized(0, 2 * MAX_ROWS)] = ()
-    """Sessions whose state is not written to disk when they end or reach a planned snapshot."""
+    """Sessions whose state snapshot is due in this step but is not written to disk, to limit the write rate."""
     scored_ids: Annotated[tuple[TokenId, ...], sized(0, MAX_SCORED_TOKENS)] = ()
     """The target tokens for prompt scoring: for each token of this prefill chunk, the prompt's next token.
 
@@ -226,7 +225,7 @@ class StepControl:
 
 @dataclass(frozen=True, slots=True)
 class SampledToken:
-    """The sampled token of one row, for the first stage."""
+    """One session's sampled token, as the last stage reports it to the first stage."""
 
     session: SessionNumber
     token_id: TokenId
@@ -247,7 +246,7 @@ class StepAnswer:
     After a speculative step: the accepted draft tokens, followed by one newly sampled token.
     """
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
-    """Each stage's report after a prefix cache lookup, or the collected reports after a `DiskRestore`."""
+    """How much of the session each stage has cached, in reply to a prefix cache lookup or a `DiskRestore`."""
     draft_tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_DRAFTS)] = ()
     """The draft tokens that the MTP head proposes to follow `tokens`."""
     draft_seconds: Annotated[float, finite(0)] = 0.0

@@ -22,6 +22,6 @@ class WarningTopic(StrEnum):
 
 
 NETWORK_TOPICS = (WarningTopic.LAN_ACCESS, WarningTopic.FIREWALL, WarningTopic.NO_PATH, WarningTopic.STALLED_LINK)
-"""Warnings that explain why a node reaches no other."""
+"""The warning topics that explain why a node cannot reach any other node."""
 LASTING_TOPICS = (*NETWORK_TOPICS, WarningTopic.MESH_NAME, WarningTopic.SMALL_PACKETS, WarningTopic.ONE_COPY)
-"""The topics of conditions that a node's card shows while they last. Their log lines may be out of date."""
+"""Warnings that stay on a node's card while their cause lasts. Trust the card for these: the log may be outdated."""
