@@ -54,8 +54,8 @@ from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Generate
 
 log = logging.getLogger(__name__)
 
-# Extra time on top of the request deadline, so that the backend times out first: its error says what the request was
-# waiting for.
+# The API's timeout exceeds the request deadline by this much, so that the backend times out first. The backend's error
+# says what the request was waiting for.
 DEADLINE_GRACE_SECONDS = 2.0
 
 MAX_SESSIONS_OF_REQUEST = 8
@@ -64,7 +64,7 @@ MAX_SESSIONS_OF_REQUEST = 8
 A higher value makes other requests wait longer.
 """
 FROM_DISK = "this model runs from disk, more slowly, because a laptop is away"
-"""The generic warning for a response generated from disk, used if the model has no current `Interruption`."""
+"""The warning for a response whose experts were read from disk, if no more specific failover message is available."""
 _MOST_WARNINGS = 8
 """Maximum number of warnings in a response. More would not fit into an HTTP header."""
 _SCORES_PER_PIECE = 128
@@ -73,7 +73,7 @@ _SCORES_PER_PIECE = 128
 With 20 alternatives per token, encoding one event blocks the event loop for about 6 ms.
 """
 _OUTPUT_TOKEN_BYTES, _ALTERNATIVE_BYTES = 400, 150
-"""Estimated memory of one token of an unstreamed response, and of each of its log-probabilities, with their JSON."""
+"""Estimated memory, with JSON, for each token of a non-streamed response, and for each of its log-probabilities."""
 
 
 class Generation:
@@ -122,7 +122,7 @@ class Generation:
 
     @property
     def usage(self) -> Usage:
-        """Number of tokens so far."""
+        """The request's token counts and warnings so far."""
         reasoning_tokens = sum(answer.reasoning_tokens for answer in self._answers)
         warnings = self.warnings[-_MOST_WARNINGS:]
         if more := len(self.warnings) - len(warnings):
@@ -254,7 +254,7 @@ class Generation:
 
     @property
     def output_token_bytes(self) -> int:
-        """The memory that a response holds for each of its tokens until it is complete."""
+        """The estimated memory that each generated token takes until a non-streamed response has been sent."""
         return _OUTPUT_TOKEN_BYTES + _ALTERNATIVE_BYTES * (self.request.sampling.get("top_logprobs", -1) + 1)
 
     def _held_bytes(self, prompt: Prompt) -> int:
@@ -287,7 +287,7 @@ class Generation:
     async def _prefill(
         self, session: GenerateRequest, counted_tokens: int, report: trio.MemorySendChannel[GenerationEvent]
     ) -> Generated:
-        """Compute a prompt, and return the one token that a session must generate, for its log-probabilities."""
+        """Prefill a prompt only to get log-probabilities. Returns the one token that the session has to generate."""
         token: Generated | None = None
         with self._metrics.session():
             async with self._generate(replace(session, max_new_tokens=1)) as events:
@@ -397,8 +397,8 @@ class Generation:
             await check.finish(answer, reason)
             if reason == "malformed_call":
                 log.warning("%s wrote a malformed tool call, which ends its response", session.model_id)
-            # Report the end only after the session has closed, so that its memory is free for the client's next
-            # request.
+            # Report the completion's end only after its session has closed, so that the KV cache memory is free for the
+            # client's next request.
             ended_at = trio.current_time()
             timing = Timing(
                 started_at=started_at,

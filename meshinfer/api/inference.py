@@ -1,4 +1,4 @@
-"""The endpoints that generate text or decisions. `ADAPTERS` has one line per protocol."""
+"""The HTTP endpoints that run a language model. `ADAPTERS` maps each path to the adapter for its protocol."""
 
 from __future__ import annotations
 
@@ -59,9 +59,9 @@ from meshinfer.prefix_cache.store import cache_directory
 from meshinfer.text.library import TextLibrary
 
 SHORT_BYTES = 8192
-"""Bodies below this size are converted on the event loop: that takes under 1 ms, about as long as starting a thread."""
+"""Request bodies below this size are adapted on the event loop. That takes under 1 ms, like starting a thread."""
 
-# Extracts the request id from a response id, which may have a protocol's prefix such as `chatcmpl-`. Or a handle.
+# Matches a request id (32 hex digits) or its public hash (16), after an optional prefix such as `chatcmpl-`.
 _REQUEST_ID = re.compile(r"(?:[a-z]+[-_])?(?:([0-9a-f]{32})|([0-9a-f]{16}))")
 
 
@@ -125,8 +125,8 @@ class InferenceApi:
         ]
 
     def _endpoint(self, path: str, adapt: Adapter) -> Callable[[Request], Awaitable[ASGIApp]]:
-        # Short bodies are normally converted on the event loop. These two routes always use a thread, because even a
-        # short body can refer to a long conversation.
+        # Short bodies are normally adapted on the event loop. `/v1/responses` and `/api/generate` always use a thread,
+        # because their short bodies can refer to a long earlier conversation.
         is_self_contained = path not in (RESPONSES, "/api/generate")
 
         # The endpoint inherits the adapter's docstring and OpenAPI description.
@@ -136,7 +136,7 @@ class InferenceApi:
             name = given.get("model")
             name = name if isinstance(name, str) else ""  # the adapter rejects a non-string model later
             model = await (model_with_id if adapt is adapt_bench else known_model)(self._backend, name)
-            if adapt is not adapt_bench:  # a benchmark measures weights directly, so it skips the name check
+            if adapt is not adapt_bench:  # a benchmark names its model by id, so no name needs checking
                 names_in(self._backend).require_usable(name, model)
             body = {**given, "model": _for_adapter(name, model)} if model else given
             request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
@@ -203,7 +203,8 @@ class InferenceApi:
     async def _provide(self, model: MeantModel, generation_input: GenerationInput, *, may_store: bool) -> None:
         """Import the model from another program's store, such as Ollama's, if the request has to run it.
 
-        A token count runs the model only if the prompt has images, which a document may also have.
+        A request that only counts tokens needs the model's weights only if it has images, or documents, which may
+        contain images.
         """
         if generation_input.only_counted and not any(attachments_in(generation_input.messages)):
             await up_to_date(self._backend, model)
@@ -215,7 +216,8 @@ class InferenceApi:
         named, key_id = request.path_params["request_id"], client_key_id(request)
         request_id, handle = match.groups("") if (match := _REQUEST_ID.fullmatch(named)) else ("", "")
         generation = self._in_flight.find(handle := handle or handle_of(request_id))
-        # The owner may stop all that runs here. That includes embeddings, which have no generation.
+        # A caller without a client key is the laptop's owner, and may cancel any request on this node. That includes
+        # embedding requests, for which `generation` is None.
         may_stop = not key_id or (generation is not None and generation.client_key_id == key_id)
         copy, cancelled = None, False
         if may_stop and isinstance(generation, DetachedGeneration):

@@ -1,4 +1,4 @@
-"""Turns a `GenerationInput` into the sessions that complete it.
+"""Turns an API request (`GenerationInput`) into one engine request for each completion: prompt, sampling and limits.
 
 `Preparation.of` looks up the model and applies the defaults. The steps follow in the order of its methods: `tokenise`,
 `check`, `explain_cache_miss`, `sessions`.
@@ -57,7 +57,7 @@ _SESSIONS_PER_TURN = 128
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """The context of a request: its client, its model's settings, and state shared with other requests."""
+    """What a request needs besides its body: its client, its model's settings, and state shared with other requests."""
 
     client: str = ""
     """Identifies the client program, for fair queueing."""
@@ -66,7 +66,7 @@ class RequestContext:
     own_settings: ModelSettings = field(default_factory=ModelSettings)
     """The settings of the user-defined model that the request names, if any."""
     given: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The parameters that the request sets itself (`model_defaults`)."""
+    """The parameters that the client set explicitly, which override the model's defaults (`model_defaults`)."""
     priority: int = field(default=0, kw_only=True)
     account: RequestAccount = field(default=NO_ACCOUNT, kw_only=True)
     # The following fields are shared by all requests of an agent.
@@ -81,16 +81,16 @@ class TokenisedInput:
     """A request's tokenised prompts, with the versions of the request that they were rendered from."""
 
     request: GenerationInput
-    """The request as it was rendered. If the client omitted its tools, the previous turn's may have been restored."""
+    """The request from which the prompts were rendered. It may include the previous turn's tools, for a cache hit."""
     dated: GenerationInput
-    """The request without any restored tools, and with the conversation's start date as a template argument."""
+    """The request with only the tools that the client sent, and with the conversation's start date for the template."""
     prompts: tuple[Prompt, ...]
     token_count: int
 
 
 @dataclass(frozen=True, slots=True)
 class PreparedSessions:
-    """The sessions of a `GenerationInput`, ready to start."""
+    """The sessions that will generate an API request's completions, and what is needed to parse their output."""
 
     model: TextSide
     requests: tuple[GenerateRequest, ...]
@@ -104,7 +104,7 @@ class PreparedSessions:
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
-    """The steps that turn a request, with its model's defaults applied, into sessions."""
+    """Renders, tokenises and checks one API request, with its model's defaults applied, and builds its sessions."""
 
     backend: Backend
     settings: Settings
@@ -121,10 +121,10 @@ class Preparation:
     seed: int
     usable_tokens: int
     whole_tokens: int
-    """The usable context if the laptops in `absent_names` returned."""
+    """The longest context, in tokens, that would fit if the currently absent laptops (`absent_names`) returned."""
     absent_names: str
     chosen: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    """The parameters that the request or the Modelfile sets."""
+    """The parameters that the request or the Modelfile sets explicitly, and not the model's recommended defaults."""
 
     @classmethod
     async def of(
@@ -145,7 +145,8 @@ class Preparation:
             require_language_model(card)
         directory = await backend.text_directory(request.model_id)
         model, own = await configured_text(library, directory, context.own_settings, request.template)
-        # Ollama's Modelfiles set their penalties for chat, not for code. A penalty in the user's own model still applies.
+        # With tools, drop the presence and frequency penalties that came with an Ollama model, because they are tuned
+        # for chat, not code. A penalty that the user saved in a model still applies.
         if request.tools:
             unwanted = {*NOT_WITH_TOOLS} - {*context.own_settings.parameters}
             own = replace(
@@ -197,7 +198,8 @@ class Preparation:
 
     async def tokenise(self) -> TokenisedInput:
         """Render and tokenise the request's prompts. Raises ContextExceeded if a prompt is far too long."""
-        # In a thread, because templates and long prompts take tens of milliseconds, which would delay all streams.
+        # Tokenise in a thread, because templates and long prompts take tens of milliseconds, which would delay all
+        # streams.
         try:
             return await self.context.account.in_thread(self._tokenise, abandon_on_cancel=True)
         except PromptTooLong as error:
@@ -230,7 +232,8 @@ class Preparation:
         """Tokenise `turn`, which is this request or its predicted next turn, under this request's length limits."""
         request, truncation, context = self.request, None, self.usable_tokens
         if request.truncates:
-            # Count the absent laptops, so that their loss drops no turn. `check` then names them.
+            # Truncate to the context that would fit with the absent laptops, so that losing a laptop never drops chat
+            # turns. If the prompt does not fit now, `check` raises an error that names those laptops.
             context = self.whole_tokens
             # Without `num_ctx`, the conversation may grow to the whole context.
             window = min(_reserved_tokens(request, self.settings), context) if request.context_tokens else context
@@ -242,7 +245,7 @@ class Preparation:
         return tokenised_prompts(turn, self.model, vocab_size, self.seed, most_tokens, truncation, self.images, salt)
 
     def dropped_examples(self, prompt: Prompt) -> int:
-        """How many of the prompt's dropped messages are the model's examples, which the client did not send."""
+        """How many of the messages that truncation dropped are examples from the Modelfile, not the client's own."""
         if not (self.example_count and prompt.dropped_messages):
             return 0
         messages = self.request.messages
@@ -291,7 +294,8 @@ class Preparation:
         """Return a warning if the prompt misses the prefix cache although it nearly matches a recent prompt."""
         request, context = replace(tokenised.request, messages=self.sent_messages), self.context
         first, *others = tokenised.prompts
-        # Only conversation turns are compared, not batches or fill-in-the-middle prompts.
+        # Explain cache misses only for a single ordinary prompt, not for lists of prompts, fill-in-the-middle or
+        # benchmarks.
         is_turn = not (others or request.suffix or request.exact_prompt) and request.max_new_tokens != 0
         if not is_turn or len(first.token_ids) < LEAST_LOST_TOKENS:
             return []
@@ -304,7 +308,7 @@ class Preparation:
         return [explanation] if explanation else []
 
     async def sessions(self, tokenised: TokenisedInput, session_ids: Sequence[SessionId]) -> PreparedSessions:
-        """One session for each completion."""
+        """Build the `GenerateRequest` of each requested completion, with its own seed and its prompt."""
         request, model = tokenised.request, self.model
         sampling = session_sampling(request, model, tokenised.prompts[0].token_ids, self.chosen)
         if request.dry_breakers:
@@ -321,8 +325,8 @@ class Preparation:
         budget = next_turn = None
         if request.thinking_budget is not None:
             budget = await trio.to_thread.run_sync(budget_of, request, model, abandon_on_cancel=True)
-        # Skip the next-turn prefill if the tools were restored. A client that omits its tools is requesting a summary,
-        # so no next turn follows.
+        # Do not prefill the predicted next turn if the previous turn's tools were added back. A client that omits its
+        # tools is asking for a summary, so no next turn follows.
         if has_next_turn(request) and request.tools is tokenised.dated.tools:
             next_turn = NextTurn(tokenised.dated, model, self._prompts, self.card.needs_snapshots)
         echoes = tuple(prompt.echo for prompt in prompts)
@@ -340,7 +344,7 @@ class Preparation:
     def session(
         self, session_id: SessionId, prompt: Prompt, sampling: Sampling, stop_token_ids: tuple[int, ...]
     ) -> GenerateRequest:
-        """The session that continues `prompt` for this request's client."""
+        """Build the `GenerateRequest` that generates one completion of `prompt`, with this request's limits."""
         request, available = self.request, self.usable_tokens - len(prompt.token_ids)
         max_new_tokens = min(request.max_new_tokens or available, available)
         files = {image.digest: image for image, _ in self.images}
@@ -378,7 +382,7 @@ def _reserved_tokens(request: GenerationInput, settings: Settings) -> int:
 
 
 def _has_exact_length(request: GenerationInput) -> bool:
-    """Whether it is a benchmark's request, whose completion must not be shortened."""
+    """Whether `request` is a benchmark with a fixed output length, which must not be shortened to fit the context."""
     return bool(request.exact_prompt and request.max_new_tokens)
 
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from meshinfer.wire.steps import StepControl
 
 ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine", "llama": "meshinfer.engine.llama.engine:LlamaEngine"}
-"""The class of each engine, by its name on cards and in placements. Only an engine that is used is imported."""
+"""The import path of each engine's class, by engine name. An engine's module is imported only when it is used."""
 
 Array = Any
 """An engine's opaque array type.
@@ -74,7 +74,7 @@ class ComputeDevice:
 
     name: str
     operations: str
-    """A sentence for display that says which kernels run on the device, and why."""
+    """A sentence for users that says which implementation, such as our CPU kernels, computes on the device, and why."""
     memory_bytes: int
     """Device memory that one process can currently allocate. 0 if the device has no memory of its own (a CPU)."""
     timer: Callable[[], float]
@@ -95,7 +95,7 @@ class Engine(Protocol):
     def describe(
         self, directory: Path, model_id: ModelId, digest: str = ""
     ) -> tuple[ModelCard, dict[tuple[str, str], TensorUse]]:
-        """The model's card (sizes, cut points, KV cache per token), and which stages need each (file, tensor).
+        """Read a model's layer sizes, split points and KV cache size (its card), and which stages need each tensor.
 
         If `digest` is empty, all of the model's files are read to compute it.
         """
@@ -127,7 +127,7 @@ class Engine(Protocol):
     def load_embedder(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> Embedder:
-        """Load a whole embedding model or reranker as a single seat. `load` describes the arguments."""
+        """Load a whole embedding model or reranker as a single seat. The arguments are those of `Engine.load`."""
         ...
 
     def rebind(self, load: LoadSeat) -> None:
@@ -155,7 +155,7 @@ class MemoryReading:
     resident: int
     """Resident memory of the whole process, as counted by the operating system."""
     peak: int
-    """Maximum of `active` since the process started."""
+    """The highest memory use of live arrays (`active`) since the process started."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,7 +214,7 @@ class Snapshot(Protocol):
     def size_bytes(self) -> int: ...
 
     def restore(self, cache: Any) -> None:
-        """Roll a detached cache back to the snapshot's length. Both must have the same tokens up to that length."""
+        """Roll a KV cache that no session is using back to this snapshot. Both must share the tokens up to there."""
         ...
 
 
@@ -225,7 +225,7 @@ class LayerPrefill(Protocol):
     """
 
     def restore(self, blocks: Iterable[KvBlock]) -> None:
-        """Initialise the KV cache from a chain of stored blocks. Raises as `EngineStage.import_blocks` does."""
+        """Initialise the KV cache from consecutive stored blocks. Raises as `EngineStage.import_blocks` does."""
         ...
 
     def prefill(self, token_ids: Sequence[int], activations: Sequence[Tensor]) -> tuple[Tensor, ...]:
@@ -281,14 +281,11 @@ class EngineStage(Protocol):
     needs_snapshots: bool = False
     """Whether the prefix cache needs snapshots, because some layer in any stage cannot truncate its cache freely."""
     block_format: str = ""
-    """Identifies the layout and precision of exported KV blocks, for any layer range.
-
-    Empty if export is unsupported.
-    """
+    """Identifies the layout and precision of exported KV blocks, for any layers. Empty if export is unsupported."""
     is_rank: bool = False
     """Whether this stage is one rank of a tensor group."""
     leads: bool = True
-    """Whether this stage's output is used. False on all but the first rank of a tensor group."""
+    """Whether this seat sends its stage's output onward. In a tensor group, only the first rank does."""
 
     @property
     def cache_bytes(self) -> int:
@@ -297,7 +294,7 @@ class EngineStage(Protocol):
 
     @property
     def batched_rows(self) -> int:
-        """Number of sessions in batches."""
+        """The number of sessions that currently have a row in one of this stage's batched KV caches."""
         ...
 
     def read_memory(self) -> MemoryReading: ...
@@ -336,18 +333,18 @@ class EngineStage(Protocol):
         """Decode a frame's tensors, in any encoding, into arrays. Raises ProtocolError if they are malformed."""
         ...
 
-    # KV caches. A session's cache is attached while it runs, and detached in the prefix cache.
+    # KV caches. A cache is "attached" while a running session uses it, and "detached" while it is in the prefix cache.
 
     def new_cache(self) -> SequenceCache:
         """Create an empty KV cache that is not attached to any session."""
         ...
 
     def attach(self, session: int, cache: Any, length: int, batch: int) -> None:
-        """Truncate a detached cache to `length` tokens and attach it to a session, whose next steps run in `batch`."""
+        """Give a session a KV cache that is not in use, truncated to `length` tokens. Its next steps run in `batch`."""
         ...
 
     def truncate(self, session: int, length: int) -> None:
-        """Truncate a session's cache, to 0 or to at least its `lowest`. Raises ProtocolError for other lengths.
+        """Truncate a session's KV cache. Raises ProtocolError unless `length` is 0 or at least `SequenceCache.lowest`.
 
         An engine that applies the scheduler's batch layout (`control.operations`) also raises if the session is in a
         padded batch.
@@ -357,7 +354,7 @@ class EngineStage(Protocol):
     def detach(
         self, control: StepControl, lengths: dict[int, int], keep: Collection[int]
     ) -> Mapping[int, SequenceCache]:
-        """Detach the KV caches of `control.ended`. Return them for the sessions in `keep`, and free the rest.
+        """Take the KV caches away from the sessions that ended in this step. Return those in `keep`, and free the rest.
 
         `lengths` has the number of tokens of each session. An engine that pads batches may also apply the scheduler's
         batch operations, `control.operations`. It then updates `lengths` for any session whose length they change.
@@ -366,7 +363,7 @@ class EngineStage(Protocol):
         ...
 
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, SequenceCache]:
-        """Detach all KV caches. Return each one whose token count matches `lengths`, and free the rest.
+        """Take the KV caches from all sessions. Return each whose token count matches `lengths`, and free the rest.
 
         Draft tokens that can still be rolled back are dropped, so a returned cache may be shorter than its entry in
         `lengths`.
@@ -398,7 +395,7 @@ class EngineStage(Protocol):
         ...
 
     def import_blocks(self, blocks: Iterable[KvBlock]) -> SequenceCache:
-        """Build a detached KV cache from consecutive stored blocks, which are read one at a time.
+        """Build a KV cache, not yet used by any session, from consecutive stored blocks, which are read one at a time.
 
         The blocks must match this stage's layers and `block_format`.
 
@@ -423,11 +420,11 @@ class EngineStage(Protocol):
         ...
 
     def batches(self) -> Mapping[int, int]:
-        """For each session in a padded batch, the number of that batch."""
+        """The id of the batched KV cache that holds each session. Empty for an engine that does not pad batches."""
         return {}
 
     def resize(self, max_rows: int, context_tokens: int) -> None:
-        """Resize the KV pool to `max_rows` rows of `context_tokens` each. Called only while no cache is attached."""
+        """Resize the KV pool to `max_rows` rows of `context_tokens` each. Called only while no session is running."""
         del max_rows, context_tokens
 
     def release_buffers(self) -> None:
@@ -475,13 +472,13 @@ class EngineChannel(Protocol):
 
 
 class FrameSender(Protocol):
-    """A TLS channel to another seat."""
+    """The sending side of a TLS channel to another seat, as far as an engine needs it."""
 
     def send(self, frame: Frame, /) -> bool: ...
 
 
 class EngineHop(Protocol):
-    """Carries the steps of a pipeline over an `EngineChannel`. Both methods raise PipelineBroken."""
+    """Sends and receives pipeline steps over the engine's own transport. Both methods may raise PipelineBroken."""
 
     def send(self, channel: FrameSender, frame: Frame) -> None:
         """Send a notice to the next stage over the TLS `channel`, then `frame` over the engine's transport."""
@@ -530,8 +527,7 @@ class Embedder(Protocol):
     def read_memory(self) -> MemoryReading: ...
 
     def embed(self, inputs: Sequence[EmbedderInput]) -> bytes:
-        """Embed `inputs`, in order, as little-endian float32 of shape [inputs, dimensions]. The caller has checked ids
-        and lengths.
+        """Embed `inputs`, whose ids and lengths are already checked, as little-endian float32 [inputs, dimensions].
 
         Vectors are pooled, projected and normalised as the model's files say. A reranker gives one logit, whose sigmoid
         is the relevance. The engine divides any number of inputs into steps that fit `EmbedderCard.working_bytes`.
@@ -560,7 +556,7 @@ class SampleInput:
     prompt_tokens: int = 0
     """Number of prompt tokens in `seen`."""
     allowed: bytes | None = None
-    """One bit for each token id, lowest first: whether a grammar allows it here. None: every token is allowed."""
+    """A grammar's mask for this token: bit n is set if token id n is allowed. None allows every token."""
     stop_token_ids: Sequence[int] = ()
     """The stop tokens, which are not sampled until the completion has `Sampling.min_tokens` tokens."""
 
@@ -624,7 +620,7 @@ class Sampler(Protocol):
 
 
 class Drafter(Protocol):
-    """A draft model for speculative decoding. It has the KV cache of one session."""
+    """A draft model for speculative decoding. It keeps the KV cache of one session at a time."""
 
     @property
     def is_truncatable(self) -> bool:
@@ -665,7 +661,7 @@ class Drafter(Protocol):
 
 
 class MtpHead(Protocol):
-    """A model's multi-token prediction head. It drafts from the last stage's final hidden states, for one session at a time."""
+    """A model's multi-token prediction head, which drafts for one session from the last stage's hidden states."""
 
     def forget(self) -> None:
         """Drop the head's hidden states and KV cache, after an error."""

@@ -31,11 +31,11 @@ class TextDelta:
 
     text: str
     tokens: tuple[Generated, ...] = ()
-    """The tokens whose text is complete with this delta. None of them overlaps a stop string."""
+    """The tokens whose text is complete with this delta, for log-probabilities. None overlaps a stop string."""
     reasoning: str = ""
     """The next piece of reasoning text, if the model marks its reasoning."""
     tool_calls: tuple[ToolCall, ...] = ()
-    """Complete tool calls."""
+    """The tool calls that were completed in this delta."""
     call_deltas: tuple[CallDelta, ...] = ()
     """Fragments of tool calls as they are generated, if the completion streams its calls."""
 
@@ -83,15 +83,15 @@ class TextAnswer:
         markers = _markers_of(model, tools) if channels else ()
         names = model.special_ids if stops else ()
         hidden = hidden_stops(stops, names, markers)
-        # A stop string may match part of a special token's name, but only if there are no output channels and no tools.
-        # Otherwise the stop string "end" would match a channel's `<|end|>`.
+        # Let a stop string also match part of a special token's name, unless the model uses tools or output channels
+        # (such as Harmony's). There, the stop string "end" would match the structural token `<|end|>`.
         if isinstance(self._parts, MarkedParts) and not tools:
             others = (stop for stop in stops if stop not in hidden and not any(stop in each for each in markers))
             hidden += [stop for stop in others if any(stop in name for name in names)]
         self._hidden = _HiddenStops(hidden, stops)
         self._stop_token_ids = frozenset((*model.stop_token_ids, *stop_token_ids))
         self._unfinished: list[Generated] = []
-        """Tokens of a character that is not complete."""
+        """Buffered tokens whose bytes do not form a complete UTF-8 character yet."""
         self._waiting: deque[tuple[int, Generated]] = deque()
         """Unsent tokens, as (end offset in the visible text, token).
 
@@ -104,15 +104,15 @@ class TextAnswer:
         self.stop: str | None = None
         """The stop string that ended the completion; nothing is returned after it."""
         self.calls = 0
-        """Number of tool calls."""
+        """The number of complete tool calls that the completion has produced so far."""
         self.has_malformed_call = False
         self.reasoning_tokens = 0
         self._holds_text = False
-        """True if the latest text is held back as a possible marker or tool call, or if the model has stopped."""
+        """Whether the latest text is withheld because it may begin a tag or a tool call, or the model has stopped."""
 
     @property
     def can_close_reasoning(self) -> bool:
-        """Whether the completion is in its reasoning, and not inside a character, a marker or a call."""
+        """Whether the model is reasoning and can be cut off now: it is not inside a character, a tag or a tool call."""
         return self._parts.in_reasoning and not (self._holds_text or self._unfinished)
 
     @property
@@ -201,7 +201,7 @@ class TextAnswer:
 class _HiddenStops:
     """Finds stop strings in the raw completion, which includes the names of special tokens.
 
-    It passes tokens on whole, because parsers compare their names.
+    It never splits a token's text, because the parsers recognise special tokens by their whole names.
     """
 
     def __init__(self, hidden: Sequence[str], stops: Sequence[str]) -> None:
@@ -221,8 +221,8 @@ class _HiddenStops:
         if scanned.stop:
             self.stop = scanned.stop
             return self._buffer.take(max(0, self._cleared))
-        # An ordinary stop string has matched first. Release the buffer, so that the caller can end the completion if
-        # the match is in the visible text.
+        # A stop string without special tokens has matched first. Release the buffered pieces, so that the caller can
+        # end the completion if the match lies in the visible text.
         if self._other_scanner.push(piece.text).stop:
             self._other_scanner = StopScanner(self._others)
             self._cleared -= len(self._buffer.raw)
@@ -239,7 +239,7 @@ class _HiddenStops:
 def _markers_of(model: TextSide, tools: Definitions) -> Collection[str]:
     """The markers of reasoning, structure and tool calls that the parser removes from the visible text."""
     calls = (*model.call_format.starts, model.call_format.end) if tools else ()
-    # Skip short call markers: a bare JSON call begins and ends with ordinary punctuation.
+    # Ignore tool call markers of up to 3 characters, which are ordinary punctuation, as in a bare JSON call.
     return [*(model.reasoning_markers or ()), *model.structural_markers, *(each for each in calls if len(each) > 3)]
 
 
