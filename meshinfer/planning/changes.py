@@ -29,7 +29,7 @@ MOST_WIRED = 32
 
 @dataclass(frozen=True, slots=True)
 class Cable:
-    """Gigabit Ethernet between some nodes."""
+    """A what-if change that assumes Gigabit Ethernet between some nodes."""
 
     node_ids: tuple[NodeId, ...]
     spec: str
@@ -52,7 +52,7 @@ class Cable:
 
 
 def _wired(link: Link) -> Link:
-    """Return `link` at Gigabit Ethernet's speed, with the same software overhead. A link that fast is unchanged."""
+    """Return `link` at Gigabit Ethernet's speed, with the same software overhead. Faster links are unchanged."""
     is_wide = link.bandwidth_bytes_per_second > CABLE_BYTES_PER_SECOND * 0.8
     if is_wide and link.latency_seconds < 2 * CABLE_LATENCY_SECONDS and not link.loss:
         return link
@@ -90,7 +90,7 @@ class MoreMemory:
 
 
 def _offering(node: NodeCard, usable_bytes: int) -> NodeCard:
-    """The node with this much usable memory. The CPU and Metal can address all of it; other GPUs keep their limits."""
+    """Return `node` with `usable_bytes` of memory. The CPU and Metal can use it all; other GPUs keep their limits."""
     devices = (
         replace(each, memory_bytes=max(each.memory_bytes, usable_bytes))
         if each.pool == MAIN_POOL and (each.is_cpu or each.backend == "Metal")
@@ -131,14 +131,14 @@ class FurtherLaptop:
 
     @classmethod
     def returning(cls, card: NodeCard, links: Sequence[Link]) -> FurtherLaptop:
-        """An absent or paused laptop, as last seen. Its packet loss is reset, because leaving caused that loss."""
+        """Assume that an absent or paused laptop is back. The packet loss that its departure caused is reset."""
         card = replace(card.emptied, seats=(), placements=(), blocked=(), leaving=False, draining=False, paused=False)
         sound = tuple(replace(each, loss=0.0) for each in links if each.speed)
         return cls(card, sound, f"laptop={card.name}", f"{card.name} back")
 
     @classmethod
     def bought(cls, topology: Topology, model: ModelCard, usable_bytes: int = 0) -> FurtherLaptop:
-        """An idle copy of the fastest laptop that can run the model. Nonzero `usable_bytes` overrides its memory."""
+        """Assume an idle copy of the fastest laptop that can run the model, with `usable_bytes` if that is set."""
 
         def rank(node: NodeCard) -> tuple[bool, float, int]:
             speeds = (*node.speeds, *(speed for device in node.devices for speed in device.speeds))

@@ -8,4 +8,4 @@ DEFAULT_CONTEXT_TOKENS = 4096
 DEFAULT_CONCURRENCY = 4
 """The number of slots, which is how many sessions run at once."""
 DEFAULT_MAX_CONCURRENCY = 32
-"""The number to which the slots grow while requests wait. With more, a CPU takes seconds for each token."""
+"""Limit up to which slots are added while requests wait. With more, a CPU takes seconds for each token."""

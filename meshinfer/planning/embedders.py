@@ -23,7 +23,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement
 
 EMBEDDER_WORKLOAD = Workload(1, 1)
-"""Placeholder workload for requests to place an embedder.
+"""Placeholder workload for requests to place an embedding model or reranker.
 
 The planner ignores it. It has the minimum size, so a refused request is not retried with a smaller KV pool.
 """

@@ -1,4 +1,4 @@
-"""Which nodes may run an *extra* instance, a copy of a model that only adds speed, and how soon. Pure."""
+"""Decides which nodes may run an extra copy of a model for parallel requests, and when it would be ready. Pure."""
 
 from __future__ import annotations
 

@@ -44,11 +44,11 @@ class TensorBytes:
     narrowed_bytes: Count = 0
     """Bytes that a GPU saves by holding a GGUF file's float32 scales and tensors in 16 bits.
 
-    0 in cards that an earlier release stored, which therefore reserve more than a GPU needs.
+    Model cards stored by earlier releases have 0 here, so they overestimate a GPU's memory need.
     """
 
     def resident(self, arithmetic: bool | Arithmetic) -> int:
-        """Bytes in memory, on an engine with this arithmetic."""
+        """Size of the tensors in memory. `arithmetic` says whether the engine converts weights to float32."""
         # Call the enum's constructor only for a bool, because this method is on the planner's hot path.
         if not isinstance(arithmetic, Arithmetic):
             arithmetic = Arithmetic(arithmetic)
@@ -59,7 +59,7 @@ class TensorBytes:
 
 @dataclass(frozen=True, slots=True)
 class LayerCard:
-    """One layer: its weights, the cache that each session needs in it, and what has to be computed."""
+    """The sizes and costs of one layer: its weights, its cache per session, and its FLOPs."""
 
     weights: TensorBytes
     kv_elements_per_token: Count
@@ -128,7 +128,7 @@ class VisionCard:
     spans: Annotated[tuple[tuple[Annotated[str, sized(1, 200)], Count, Count], ...], sized(0, MAX_MTP_SPANS)] = ()
     """The (file, start, end) byte ranges of the encoder's tensors. Only the first stage fetches them."""
     extra: Annotated[str, sized(0, 32)] = ""
-    """The optional extra of meshinfer that the encoder's node needs. Empty: none."""
+    """The optional package that a node must install to run the vision encoder. Empty if there is none."""
     first_layers: Count = 1
     """Number of leading layers that receive image features, and so must be on the first stage.
 
@@ -153,7 +153,7 @@ class EmbedderCard:
 
 @dataclass(frozen=True, slots=True)
 class EngineCard:
-    """How one engine runs a model."""
+    """One engine's support for a model: where it can split the model, and which caches it allocates."""
 
     engine: Annotated[str, sized(1, 32)]
     cut_points: Annotated[tuple[Count, ...], sized(0, 1024)] = ()
@@ -221,11 +221,11 @@ class ModelCard:
     row_divided_bytes: Count = 0
     """File size of the row-sharded tensors of all layers. Each rank of a tensor group fetches only its part of them."""
     draft: ModelCard | None = None
-    """The draft model to place with this model (`with_draft`). None in stored cards."""
+    """The draft model to load with this model (`with_draft`). Always None in model cards on disk."""
     revision: Count = 0
-    """The value of `CARD_REVISION` when this card was created."""
+    """The format version of this model card: the value of `CARD_REVISION` when it was created."""
     extra: Annotated[str, sized(0, 32)] = ""
-    """The optional extra of meshinfer that a node needs to run the model (`NodeCard.extras`). Empty: none."""
+    """The optional package that a node must install to run the model (`NodeCard.extras`). Empty if there is none."""
     has_own_caches: bool = False
     """Whether the model's code has its own cache classes, which do not support KV formats."""
     kv_format: KvFormat = "f32"
@@ -237,10 +237,10 @@ class ModelCard:
     engines: Annotated[tuple[EngineCard, ...], sized(0, 8)] = ()
     """The engines that can run the model.
 
-    The other fields describe the model on the first engine. Empty means MLX alone, with `cut_points`.
+    The model card's other fields refer to the first engine. If empty, only MLX runs the model.
     """
     mixes_engines: bool = False
-    """Whether one pipeline may mix engines. Its cuts must then be legal for both engines."""
+    """Whether one pipeline may mix engines. The model may then be split only where both engines can split it."""
     vision: VisionCard | None = None
     """The model's vision encoder. None if the model does not accept images."""
     embedder: EmbedderCard | None = None
@@ -253,12 +253,11 @@ class ModelCard:
     has_resident_experts: bool = False
     """Whether MLX must keep all experts in memory.
 
-    It cannot read them from disk one by one if they are converted at load time, as from FP8, or have an adapter.
+    MLX cannot read single experts from disk if they are converted at load time, as from FP8, or have an adapter.
     """
 
     @property
     def engine_names(self) -> tuple[str, ...]:
-        """The names of the engines that can run the model."""
         return tuple(each.engine for each in self.engines) or ("mlx",)
 
     def on_engine(self, engine: str) -> EngineCard | None:
@@ -281,7 +280,7 @@ class ModelCard:
         return max(prefill_chunk_tokens, self.vision.longest_run if self.vision else 0)
 
     def runs_with(self, extras: Collection[str]) -> bool:
-        """Whether a node with these extras can run the model."""
+        """Whether a node with these optional packages installed can run the model."""
         return not self.extra or self.extra in extras
 
     @property
@@ -304,7 +303,7 @@ class ModelCard:
 
     @property
     def least_weight_bytes(self) -> int:
-        """Size of all weights in memory, on the kind of engine that stores them most compactly."""
+        """Lower bound on the size of all weights in memory, over all kinds of engine and device."""
         kinds = Arithmetic.AS_STORED, Arithmetic.FLOAT32_OVER_STORED
         return min(self.weight_bytes(0, self.layer_count, each) for each in kinds)
 
@@ -312,11 +311,11 @@ class ModelCard:
         """Bytes per activation element. Keys and values have this size before conversion to the KV cache's format."""
         if arithmetic != Arithmetic.AS_STORED:
             return 4
-        # GGUF block formats use 2 bytes on a GPU, although cards of earlier releases say 4.
+        # GGUF block formats use 16-bit activations on a GPU, although older stored model cards say 32 bits.
         return 2 if self.weight_kind in BLOCK_KINDS else self.float_bytes_per_element
 
     def kv_element_bytes(self, arithmetic: bool | Arithmetic) -> float:
-        """Size of one number in a KV cache."""
+        """Bytes per element of the KV cache in its storage format."""
         return stored_bytes_per_element(self.kv_format, self.element_bytes(arithmetic))
 
     def kv_bytes(self, elements: int, arithmetic: bool | Arithmetic) -> int:
@@ -356,7 +355,7 @@ CACHE_BLOCK_TOKENS = 256
 def with_kv_format(card: ModelCard, kv_format: KvFormat) -> ModelCard:
     """Return `card` and its draft model with the KV format that a runner uses if `kv_format` is requested."""
     draft = card.draft and with_kv_format(card.draft, kv_format)
-    # Check the model type too, because cards of earlier releases lack `has_own_caches`.
+    # Check the model type too, because model cards stored by earlier releases lack `has_own_caches`.
     if card.has_own_caches or card.model_type == "deepseek_v41":
         kv_format = "f32"
     return (
@@ -395,7 +394,7 @@ def without_mtp(card: ModelCard) -> ModelCard:
 def can_drop_drafts(card: ModelCard) -> bool:
     """Whether the model's caches can drop rejected draft tokens.
 
-    Stored cards of some mlx-vlm models may have `can_speculate` unset although these models support rollback.
+    Some mlx-vlm models support this rollback although their stored model cards have `can_speculate` unset.
     """
     has_gained = card.model_type in ("deepseek_v4", "glm5_next") or card.model_type.startswith("qwen4")
     return card.can_speculate or (has_gained and card.extra == "vlm" and card.embedder is None)

@@ -31,7 +31,7 @@ class PoolMemory:
 
     pool: PoolId
     name: Annotated[str, sized(0, 128)]
-    """For display: `RAM`, or the name of a GPU."""
+    """The memory pool's display name: `RAM`, or the name of a GPU."""
     need_bytes: Annotated[int, at_least(0)]
     free_bytes: Annotated[int, at_least(0)]
 
@@ -53,7 +53,7 @@ class SeatMemory:
     state_bytes: Annotated[int, at_least(0)] = 0
     """The part of `cache_bytes` for recurrent states."""
     snapshot_bytes: Annotated[int, at_least(0)] = 0
-    """The part of `cache_bytes` for snapshots."""
+    """The part of `cache_bytes` for the prefix cache's snapshots of recurrent states and sliding windows."""
     kv_format: KvFormat = "f32"
     """The KV format in use: the placement's, unless the model does not support KV formats."""
     pools: Annotated[tuple[PoolMemory, ...], sized(0, 32)] = ()
@@ -90,7 +90,7 @@ class Plan:
     reason: Annotated[str, sized(0, 512)]
     """Why this plan was chosen, or why it was not."""
     prediction: Prediction | None = None
-    """Predicted times, term by term."""
+    """The plan's predicted times, in total and for each stage and link."""
     fetches: Annotated[tuple[Fetch, ...], sized(0, 256)] = ()
     """Files that the plan's nodes must first fetch from other nodes. Set only in previews."""
     on_disk: Annotated[str, sized(0, 512)] = ""
@@ -117,9 +117,9 @@ class Refusal:
     memory: Annotated[tuple[SeatMemory, ...], sized(0, 256)] = ()
     """Memory that each seat needs and that its node has free. Empty if a refusal does not depend on it."""
     placement: Placement | None = None
-    """The refused placement. It is set only if the placement is feasible but this build cannot run it."""
+    """The refused placement. Set only if it fits, but the installed meshinfer lacks a feature to run it."""
     prediction: Prediction | None = None
-    """Predicted times, if `constraint` is `build`."""
+    """The refused placement's predicted times. Set only if `constraint` is `build`."""
     fitting_context_tokens: Annotated[int, at_least(0)] = 0
     """The longest context with which the model could be placed instead. 0: none, or the context is not the obstacle."""
     summary: Annotated[str, sized(0, 512)] = ""
@@ -129,7 +129,7 @@ class Refusal:
     fits_from_disk: bool = False
     """Whether the model could be placed with experts on the disk, after installing llama.cpp if necessary."""
     missing_extra: Annotated[str, sized(0, 64)] = ""
-    """The extra that a node lacks for this candidate, such as `llama`. Empty if there is none."""
+    """The optional package, such as `llama`, that a node must install for this placement. Empty if none."""
 
     @property
     def reason(self) -> str:
@@ -148,7 +148,7 @@ class Declined:
     node_id: WireNodeId
     with_it: Annotated[float, finite(0)]
     without_it: Annotated[float, finite(0)]
-    """`Prediction.objective_seconds` of the chosen plan with and without the node."""
+    """The chosen plan's predicted request time without the node. `with_it` is the time if the node takes part."""
     explanation: Annotated[str, sized(0, 512)]
 
 
@@ -170,7 +170,7 @@ class LostInstance:
 
 @dataclass(frozen=True, slots=True)
 class ModelLayers:
-    """Some layers of a model."""
+    """A set of layer ranges of one model."""
 
     model_id: WireModelId
     ranges: Annotated[tuple[tuple[Count, Count], ...], sized(1, 4096)]
@@ -193,22 +193,22 @@ class NodeLoss:
 
 @dataclass(frozen=True, slots=True)
 class SeatBackup:
-    """How well the backup of a seat is prepared (`planning.failover.replicas`)."""
+    """The readiness of the node that would take over a seat: its files, KV cache replica and preloaded layers."""
 
     seat_index: int
     layers: tuple[int, int]
     backup_node_id: NodeId | None = None
     has_files: bool = False
     has_replica: bool = False
-    """Whether the backup keeps a replica of the seat's KV blocks and could use them."""
+    """Whether the backup node holds a replica of the seat's KV cache, and could restore from it."""
     behind_tokens: int = 0
-    """Tokens that the replica lacks."""
+    """Number of tokens by which the backup's replica of the KV cache lags behind the seat."""
     standby: Literal["none", "loading", "ready"] = "none"
 
 
 @dataclass(frozen=True, slots=True)
 class PauseTerms:
-    """The parts of a failover's pause, in their order."""
+    """The predicted duration of each phase of a failover, in chronological order."""
 
     detect_seconds: float = 0.0
     fetch_seconds: float = 0.0
@@ -219,7 +219,7 @@ class PauseTerms:
 
 @dataclass(frozen=True, slots=True)
 class DiskFailover:
-    """How a model would run with experts read from a disk (`planning.failover.disk_repair`)."""
+    """The limits of a failover after which the model reads experts from disk (`planning.failover.disk_repair`)."""
 
     longest_tokens: int
     """The longest conversation that could continue after the failover."""
@@ -238,7 +238,7 @@ class Failover:
     tokens: int
     """The conversation length, in tokens, for which the pause is predicted."""
     pause_seconds: float | None = None
-    """The sum of `terms`. None: the model could not be placed again."""
+    """Predicted pause of responses: the sum of `terms`. None if the model could not be placed again."""
     terms: PauseTerms = PauseTerms()
     recomputed_tokens: int = 0
     taken_by: tuple[NodeId, ...] = ()
@@ -268,13 +268,13 @@ class MeshLosses:
 
 @dataclass(frozen=True, slots=True)
 class Preview:
-    """All candidates for one model. The first plan is the chosen one."""
+    """The planner's result for one model: feasible plans, the chosen one first, and reasons for the refused ones."""
 
     plans: Annotated[tuple[Plan, ...], sized(0, 64)]
     refusals: Annotated[tuple[Refusal, ...], sized(0, 64)]
     declined: Annotated[tuple[Declined, ...], sized(0, 64)] = ()
     download: HubDownload | None = None
-    """Set if no node has the model. The plans then assume that it was pulled."""
+    """The download that is needed if no node has the model. The plans assume that it has finished."""
     losses: Annotated[tuple[NodeLoss, ...], sized(0, 256)] = ()
     """Nodes of the chosen plan without which the model could not be placed again."""
     evicts: tuple[WireModelId, ...] = ()

@@ -96,7 +96,7 @@ def plan(
 
 
 def plan_for(query: PlanQuery) -> Preview:
-    """All candidates for a model, the chosen plan first."""
+    """Plan a model's placement. Return the feasible plans, the chosen one first, and the refusals."""
     topology, card = query.topology, query.card
     if card.is_separate_head:
         return preview_texts.refused("model", preview_texts.only_a_head(card))
@@ -128,8 +128,8 @@ def _search_best(query: PlanQuery) -> Preview:
     pipelines = (plan_of(problem, *each) for each in quickest_pipelines(problem))
     fitting = (each for each in pipelines if not any(seat.shortfall_bytes for seat in each.memory))
     plans = tuple(_best_first(list(islice(fitting, 1)), _with_groups(problem))[:1])
-    # A memory refusal makes the fallbacks also search without optional parts. Omit it if experts may stay on disk,
-    # because optional parts then cost little speed.
+    # Reporting a lack of memory makes the caller search again without optional parts such as the MTP head. Skip that if
+    # experts may stay on disk, because those parts then cost little speed.
     is_settled = plans and (problem.allows_disk or not too_small_nodes(problem))
     return Preview(plans, () if is_settled else lack_of_memory.refusals)
 
@@ -151,7 +151,7 @@ def _for_embedder(query: PlanQuery) -> Preview:
 
 
 def _search(query: PlanQuery) -> Preview:
-    """The candidates for exactly this query, without any fallback."""
+    """Run one placement search for `query` as given, without trying the fallbacks for scarce memory."""
     nodes, left_out = _eligible(query)
     if not nodes:
         return Preview((), tuple(left_out))
@@ -215,11 +215,11 @@ def _eligible(query: PlanQuery) -> tuple[list[NodeCard], list[Refusal]]:
 
 
 def _pipelines(problem: Problem) -> list[tuple[Problem, Plan]]:
-    """The best pipelines over direct channels, each with the `Problem` under whose objective it was found."""
+    """Find the best pure pipelines over TLS channels. Each is paired with the `Problem` whose search found it."""
     constraints, objective = problem.constraints, problem.workload.objective
     if _excludes_pipelines(constraints):
         return []
-    if constraints.layers:  # Fixed layer counts leave `fit` nothing to choose, so the time objective J decides.
+    if constraints.layers:  # Layer counts are fixed, so rank by time even for the objective `fit`.
         chosen = quickest_pipelines(problem)
     elif objective == "fit":
         chosen = fewest_nodes_first(problem)
@@ -228,18 +228,18 @@ def _pipelines(problem: Problem) -> list[tuple[Problem, Plan]]:
     pipelines = [(problem, plan_of(problem, *each)) for each in chosen]
     if objective == "throughput":
         pipelines = best_together(pipelines)
-    # Check the memory again. With several pools, a subrange of a fitting range may not fit, since a layer is never
-    # divided between GPUs.
+    # Check the memory again: on a node with several GPUs, a subset of layers that fit may itself not fit, because a
+    # layer is never divided between GPUs.
     return [each for each in pipelines if not any(seat.shortfall_bytes for seat in each[1].memory)]
 
 
 def _excludes_pipelines(constraints: Constraints) -> bool:
-    """Whether the operator has ruled out pipelines over direct channels."""
+    """Whether the user has asked for tensor parallelism or an MLX channel, which rules out plain pipelines."""
     return constraints.strategy in {"tensor", "hybrid"} or constraints.channel not in {"", DIRECT}
 
 
 def _with_groups(problem: Problem) -> list[Plan]:
-    """The best tensor group and the best hybrid over each permitted channel.
+    """The best tensor-parallel plan and the best hybrid with pipeline parallelism, for each permitted transport.
 
     A pipeline over MLX's ring is added only if the user requests the ring, because it is no faster than a direct
     pipeline.
@@ -261,12 +261,11 @@ def _with_groups(problem: Problem) -> list[Plan]:
 
 
 def _best_plan(problem: Problem, found: Sequence[Pipeline]) -> list[Plan]:
-    """A list with the plan for the first pipeline in `found`, or an empty list."""
     return [plan_of(problem, each.stages, each.cuts.positions) for each in found[:1]]
 
 
 def _grouped(problem: Problem) -> list[Plan]:
-    """The best tensor group and the best hybrid."""
+    """The best purely tensor-parallel plan, and the best hybrid of tensor and pipeline parallelism."""
     wanted = problem.strategy
     if wanted == "pipeline" or (problem.workload.objective == "fit" and not wanted):
         return []
@@ -281,7 +280,7 @@ def _grouped(problem: Problem) -> list[Plan]:
 
 
 def _best_first(pipelines: Sequence[Plan], with_groups: Sequence[Plan]) -> list[Plan]:
-    """All plans, best first. Those with tensor groups come before the best pipeline only for a clear gain."""
+    """Merge both lists, best first. A tensor-parallel plan outranks the best pipeline only if it is clearly faster."""
     by_time = sorted(with_groups, key=attrgetter("objective_seconds"))
     clear = [each for each in by_time if not pipelines or _is_clear_gain(pipelines[0], each)]
     others = [*pipelines[1 : MAX_PLANS - len(with_groups)], *(each for each in by_time if each not in clear)]
@@ -353,7 +352,7 @@ def _blaming_gpus(query: PlanQuery, preview: Preview) -> Preview:
 
 
 def _without_plans(problem: Problem, left_out: Sequence[Refusal], too_small: Sequence[Refusal]) -> Preview:
-    """The preview of a search that found nothing, with the main reason first."""
+    """Build the refusals for a search that found no plan, with the main reason first."""
     topology, card, constraints = problem.topology, problem.card, problem.constraints
     if _excludes_pipelines(constraints):
         why = preview_texts.refusal("tensor", preview_texts.no_groups(topology, card, constraints, problem.nodes))
@@ -375,7 +374,7 @@ def _without_plans(problem: Problem, left_out: Sequence[Refusal], too_small: Seq
 
 
 def _not_split(problem: Problem) -> Iterator[Refusal]:
-    """Why the plans include no split."""
+    """Yield a refusal that explains why the model cannot be split, if the mesh has several nodes."""
     if len(problem.topology.nodes) > 1 and (why := _why_whole(problem)):
         yield preview_texts.refusal("cut", engine_texts.runs_whole(problem.card, why))
 

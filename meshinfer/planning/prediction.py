@@ -1,7 +1,7 @@
-"""The predicted times of a placement, term by term, as previews show them and messages carry them.
+"""A placement's predicted times for each stage and link, as shown to users and sent between nodes.
 
-They let a user check a prediction: how long each node computes, how long each link takes, and which of the speeds
-behind these numbers were not measured (`assumed`).
+The breakdown lets users check a prediction: how long each node computes, how long each link takes, and which of the
+speeds behind these numbers were not measured (`assumed`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class StageTerms:
     """Weight read rate of the stage's slowest node or device. `flops_per_second` is the lowest FLOP rate among them."""
     flops_per_second: Rate
     assumed: Words = ""
-    """Which of the speeds were not measured. Empty if all were."""
+    """Text that says which of the stage's speeds are assumed. Empty if all were measured."""
 
     @property
     def seconds(self) -> float:

@@ -146,18 +146,18 @@ class Problem:
         return choices.capacity if choices else self.stage_hosts.capacity(self.traits(index))
 
     def host(self, index: int) -> StageHost:
-        """The node's cost tables for the search.
+        """Return the node's cost and memory tables for the placement search.
 
-        Of several capacity levels, this is the one that uses all its memory.
+        A llama.cpp node has several sets of tables (see `hosts`). This returns the one that uses all its memory.
         """
         return self.hosts(index)[-1]
 
     def hosts(self, index: int) -> tuple[StageHost, ...]:
-        """The node's stage hosts: a single host, or one per capacity level with llama.cpp (see `seat_choice`)."""
+        """The node's cost tables: one set for MLX or, for llama.cpp, one per level of memory use (`seat_choice`)."""
         if index not in self._hosts:
             choices = self.choices(index)
-            # A llama.cpp node enters the search as about 2 ** `halvings` hosts, one per capacity level. Use fewer
-            # levels in larger meshes, because search time grows faster than the number of hosts.
+            # The search models a llama.cpp node as about 2 ** `halvings` alternatives, from GPU only to GPU plus RAM.
+            # Use fewer in larger meshes, because search time grows faster than their number.
             halvings = sum(len(self.nodes) <= most for most in (16, 8, 4))
             hosts = choices.hosts(halvings) if choices else (self.stage_hosts.node(self.traits(index)),)
             self._hosts[index] = tuple(map(self._within_disks, hosts))
@@ -179,11 +179,11 @@ class Problem:
         return replace(self.capacity(index), reach=dict(zip(self.bounds, ends, strict=True)))
 
     def has_levels(self, stage: StageHost) -> bool:
-        """Whether the stage's node has several capacity levels, which makes this host's costs approximate."""
+        """Whether the stage's costs are approximate, because its node is modelled at several levels of memory use."""
         return len(self.hosts(stage.nodes[0])) > 1
 
     def stage_cost(self, index: int, start: int, end: int) -> tuple[int, int]:
-        """Return the exact (`StageHost.cost`, `chunk_cost`) of blocks `[start, end)` on a node.
+        """Return a node's exact (objective cost, prefill chunk time) for the layer blocks `[start, end)`.
 
         The cost is IMPOSSIBLE if the node cannot run these blocks.
         """
@@ -196,7 +196,7 @@ class Problem:
         return (chosen.cost, chosen.chunk_cost) if chosen else (IMPOSSIBLE, 0)
 
     def choices(self, index: int) -> NodeEngines | None:
-        """The node's engines and devices. None if it has only MLX."""
+        """The object that chooses the node's engine and devices for a layer range. None if the node has only MLX."""
         if self.engines == MLX_ALONE:
             return None
         if index not in self._choices:
@@ -217,7 +217,7 @@ class Problem:
         return StageHosts(self.card, self.workload, bounds, chunk_tokens, self.activations, self._micro_batches)
 
     def group(self, members: Sequence[int]) -> StageHost:
-        """Build the stage host for a tensor group of these nodes."""
+        """Build the cost and memory tables for a tensor-parallel group of these nodes."""
         links = {(a, b): self.link(a, b).speed for a in members for b in members if a != b}
         arithmetic = max(self.nodes[index].arithmetic for index in members)
         message = self.terms.batch * self.stage_hosts.work(arithmetic).activation_bytes_per_token
@@ -278,7 +278,7 @@ class Problem:
     # --- placements -----------------------------------------------------------------------------
 
     def seat(self, index: int, start: int, end: int, rank: int = 0, ranks: int = 1) -> Seat:
-        """The node's seat for these blocks, with its engine and devices."""
+        """Build the node's seat for the layer blocks `[start, end)`, and choose its engine and devices."""
         seat = Seat(self.nodes[index].node_id, self.bounds[start], self.bounds[end], rank, ranks)
         if (choices := self.choices(index)) is None:
             return seat
@@ -315,7 +315,7 @@ class Problem:
 
 
 def strategy_of(stages: Sequence[Sequence[int]]) -> Strategy:
-    """The strategy of a placement whose stages have these nodes."""
+    """Classify a placement as `pipeline`, `tensor` or `hybrid`, given the nodes of each stage."""
     if all(len(stage) == 1 for stage in stages):
         return "pipeline"
     return "tensor" if len(stages) == 1 else "hybrid"
@@ -339,5 +339,5 @@ def memory_in_turn(
 
 
 def slowest_link(rates: Sequence[LinkRates]) -> tuple[LinkSpeed, str]:
-    """The worst latency, bandwidth and software cost of a group's links, and which of its speeds were not measured."""
+    """The worst latency, bandwidth and message overhead among `rates`, and a note on any unmeasured speed."""
     return LinkSpeed.worst([each.speed for each in rates]), next((each.assumed for each in rates if each.assumed), "")

@@ -36,7 +36,7 @@ class PlanQuery:
     engines: Engines = MLX_ALONE
     """The engines that seats may use in one search. The planner sets this; callers use `Constraints.engine`."""
     snapshots: int = 0
-    """Number of snapshots for which every stage reserves memory in one search. The planner sets this."""
+    """Number of recurrent-state snapshots for which each stage reserves memory in one search. Set by the planner."""
     expert_slots: int = 0
     """Number of experts per layer that MLX seats must hold in memory in one search; 0 means all.
 
@@ -52,7 +52,6 @@ class PlanQuery:
         ]
 
     def constrained(self, **changes: Any) -> PlanQuery:
-        """The query with these fields of its constraints changed."""
         return replace(self, constraints=replace(self.constraints, **changes))
 
     def within_memory_limits(self) -> PlanQuery:

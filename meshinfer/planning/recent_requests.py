@@ -115,7 +115,7 @@ def for_recent_requests(query: PlanQuery, sizes: RequestSizes | None) -> Preview
 
 
 def _on_same_node(query: PlanQuery, usual: Preview) -> Preview:
-    """Replan `usual` for `query`'s workload. The best plan keeps its node, but may change engine and devices."""
+    """Recompute `usual` for `query`'s workload. The best plan keeps its node, but may change engine and devices."""
     first, *others = usual.plans
     running = query.running if query.running and query.running.node_ids == first.placement.node_ids else None
     there = plan_for(replace(query, running=running).constrained(nodes=first.placement.node_ids))

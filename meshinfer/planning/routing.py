@@ -92,7 +92,7 @@ def forecast(
 
 
 def best_forecast(forecasts: Sequence[RequestForecast], warmest: int = 0) -> int:
-    """The index of the instance to use. Index 0 is the first instance; `warmest` has the longest cached prefix."""
+    """Choose an instance by index. Index 0 is the model's first instance; `warmest` has the longest cache hit."""
     first = forecasts[0]
 
     def rank(index: int) -> tuple[bool, float]:

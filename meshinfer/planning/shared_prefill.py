@@ -42,46 +42,46 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 
 LEAST_TOKENS = 512
-"""Minimum number of uncached tokens for a shared prefill. Shorter prompts have too few chunks to fill a pipeline."""
+"""Fewest uncached tokens for which other nodes help to prefill. Shorter prompts have too few chunks to pipeline."""
 LEAST_GAIN_SECONDS = 1.0
 """Minimum time that a shared prefill must save. One Wi-Fi stall would cancel a smaller gain."""
 MOST_HELPERS = 7
 HELPER_FACTOR = 1.04
-"""Each additional helper must speed up the prefill by this factor, because it can stall all the others."""
+"""Minimum speedup from each additional node in a shared prefill, because any node can stall all the others."""
 PAYBACK_PROMPTS = 20
-"""A helper fetches layers only if the time saved on this many similar prompts covers the fetch time."""
+"""A node fetches layers for shared prefills only if the time saved on this many prompts covers the fetch time."""
 HEADROOM = 0.1
-"""Share of a node's usable memory that an optional runner, such as a helper, leaves free.
+"""Share of a node's usable memory that stays free when it loads layers only to speed up another node's model.
 
 The margin is twice the threshold at which a node publishes a change in its memory.
 """
 
 _SETUP_SECONDS = 0.2
 _ROUND_TRIPS = 12
-"""Network round trips needed to open the stages and to copy the last KV blocks."""
+"""Network round trips that a shared prefill needs to open its stages and to copy the last KV blocks."""
 _RESTORE_BYTES_PER_SECOND = 500e6
 _SNAPSHOTS = 4
-"""The usual number of snapshots in a long prompt (`pipeline.caching.snapshots`)."""
+"""Typical number of recurrent-state snapshots that a long prompt produces (`pipeline.caching.snapshots`)."""
 _LEAST_CHUNK_TOKENS = 128
 """Preferred minimum chunk size of a shared prefill.
 
 Smaller chunks are less efficient (`pipeline.scheduling.chunk_size`).
 """
 _CHUNKS = 32
-"""Chunks are not made smaller than needed to divide a prompt into about this many.
+"""Target number of chunks per prompt in a shared prefill, which sets the smallest chunk size to try.
 
 More chunks would gain nothing, because filling the pipeline takes only one chunk per helper.
 """
 _LARGER_CHUNK_FACTOR = 1.01
 """Minimum speedup for each step up in chunk size, because larger chunks take more of the helpers' memory."""
 _LONGEST_CHUNK_SECONDS = 8.0
-"""Chunks are sized so that the decoder could run one through all layers within this time.
+"""Maximum time that the decoding node may need to run one shared-prefill chunk through all layers.
 
 This bounds how long a new session waits for the chunk in progress.
 """
 _MOST_CANDIDATES = 16
 _SLACKS = (1.001, 1.15, 1.4)
-"""Limits to try for a helper's time, as multiples of the decoder's time.
+"""Time limits to try for each helping node's layers, as multiples of the time for the decoding node's layers.
 
 Slack is needed because layers rarely divide evenly.
 """
@@ -99,7 +99,7 @@ class PrefillQuery:
     """The prompt positions that are not cached and must be prefilled."""
     left_out: Collection[NodeId] = ()
     slowdowns: Mapping[NodeId, float] = field(default_factory=dict[NodeId, float])
-    """Each helper's time per layer relative to the decoder's, as measured on earlier prompts.
+    """Each helping node's time per layer relative to the decoding node's, as measured on earlier prompts.
 
     These ratios take precedence over the speeds in the nodes' cards.
     """
@@ -110,15 +110,15 @@ class PrefillPlan:
     """The stages of a shared prefill, and their predicted times."""
 
     placement: Placement
-    """The prefill pipeline: the helpers' seats in order, followed by the decoder's seat."""
+    """The prefill pipeline: the helping nodes' seats in order, then the seat of the node that will decode."""
     chunk_tokens: int
     seconds: float
     alone_seconds: float
-    """Time to prefill the prompt on the decoder without helpers."""
+    """Time that the decoding node would need to prefill the prompt by itself."""
     shares: tuple[float, ...]
     """For each seat, the fraction of `alone_seconds` that its layers account for."""
     snapshot_seconds: float
-    """Time to transfer one snapshot from all helpers to the decoder."""
+    """Time to transfer one snapshot of recurrent states from all helping nodes to the decoding node."""
     most_scores: int = 0
     """Limit on a chunk's attention scores (tokens × end position), which makes later chunks smaller.
 
@@ -135,9 +135,9 @@ class PrefillPlan:
 
 
 def plan_prefill(query: PrefillQuery, *, may_load: bool = False) -> PrefillPlan | None:
-    """The fastest shared prefill; None unless it is clearly faster than the decoder alone.
+    """Plan the fastest shared prefill. Return None unless it clearly beats the decoding node's own prefill.
 
-    Without `may_load`, helpers compute only layers that they have loaded. The time to load is never included.
+    Without `may_load`, helping nodes compute only layers that they have loaded. Load time is never included.
     """
     if len(query.positions) < LEAST_TOKENS or not (
         nodes := possible_helpers(query.placement, query.topology, query.left_out)
@@ -171,7 +171,7 @@ def possible_helpers(placement: Placement, topology: Topology, left_out: Collect
     decoder = topology.by_id.get(seat.node_id)
     if decoder is None or len(placement.seats) > 1 or placement.is_fixed or placement.embedder:
         return []
-    # A model that reads experts from disk gets no helpers, because a node with free memory should take layers instead.
+    # Share no prefill while experts are read from disk: a node with free memory should hold layers instead.
     if placement.stands_in_for or seat.offload.expert_slots:
         return []
 
@@ -189,7 +189,7 @@ def shares_processor(a: NodeCard, b: NodeCard) -> bool:
 
 
 def helper_placement(placement: Placement, seats: Sequence[Seat], tokens: int) -> Placement:
-    """Return `placement` with these seats, sized to prefill one sequence of `tokens` and without optional parts."""
+    """Return `placement` with these seats, sized to prefill `tokens`, without drafts, vision encoder or snapshots."""
     # Round up to a power of two, so that later turns of the conversation also fit.
     pool_tokens = min(placement.pool_tokens, 1 << tokens.bit_length())
     return replace(
@@ -226,7 +226,7 @@ def loaded_seat(node: NodeCard, placement: Placement) -> Seat | None:
 
 
 def block_seconds(query: PrefillQuery, seat: Seat, tokens: int) -> float:
-    """Time to copy a helper's KV blocks for `tokens` tokens, plus one snapshot, to the decoder."""
+    """Time to copy a helping seat's KV cache for `tokens` tokens, plus one state snapshot, to the decoding node."""
     card, node = with_kv_format(query.card, query.placement.kv_format), query.topology.by_id[seat.node_id]
     size_bytes = card.cache_bytes(seat.start, seat.end, tokens, 1, node.arithmetic)
     return size_bytes * _byte_seconds(query.topology, seat.node_id, query.placement.seats[0].node_id)
@@ -247,7 +247,7 @@ class _Chunks:
     If so, runners whose own chunk limit is lower may still take part, and the origin shrinks the chunks to their limit.
     """
     shrinks: bool = True
-    """The value of `Placement.shrinks_chunks` for helpers that still have to load their layers."""
+    """Whether chunks shrink late in the prompt to save memory, on helping nodes that have yet to load their layers."""
 
 
 def _chunk_choices(
@@ -290,7 +290,7 @@ def _loaded_runner(node: NodeCard, seat: Seat, query: PrefillQuery) -> Placement
 class _Helper:
     node: NodeCard
     layers: range
-    """The layers from which this helper's range may be chosen."""
+    """The layers that this node is able to prefill. The plan assigns it a subrange of them."""
     most_layers: int
     sums: Sequence[float]
     """Prefix sums of the layers' prefill times on this helper."""
@@ -360,7 +360,7 @@ class _Search:
         if loaded and (loaded.layers == self._card.layer_count or not may_load):
             runner = _loaded_runner(node, loaded, self._query)
             return runner if chunks.is_smallest or chunks.tokens <= (runner.chunk_tokens or usual_tokens) else None
-        # Exceed the node's chunk size only if it publishes the default. Any other value is a user's limit.
+        # Allow larger chunks only on a node with the default chunk size. Any other value is a limit set by its user.
         most = LARGEST_CHUNK_TOKENS if node.prefill_chunk_tokens == PREFILL_CHUNK_TOKENS else usual_tokens
         return self._largest_runner(node) if may_load and (chunks.is_smallest or chunks.tokens <= most) else None
 
@@ -371,7 +371,7 @@ class _Search:
 
     def _helper(self, node: NodeCard, seat: Seat, *, may_load: bool) -> _Helper:
         is_known = is_measured(self._topology, replace(self._placement, seats=(seat,)))
-        # If only the helper is measured, treat it as equal to the decoder, whose assumed speed is deliberately low.
+        # An unmeasured decoding node is modelled as very slow, so assume that a measured helper is just as fast.
         assumed = float(is_known and not is_measured(self._topology, self._placement))
         if slowdown := self._query.slowdowns.get(node.node_id, assumed):
             sums = [slowdown * each for each in self._sums]
@@ -439,7 +439,7 @@ class _Search:
             able = [(helper, end) for helper in unused if (end := reach(helper)) > start]
             if not able or len(stages) == MOST_HELPERS:
                 return []
-            # Use the helper whose available layers end earliest first, because it cannot serve a later stage.
+            # Prefer the helping node whose available layers end earliest, because it cannot serve a later stage.
             helper, end = min(able, key=lambda each: (min(each[0].layers.stop, cut), -each[1]))
             stages.append((helper, range(start, end)))
             unused.remove(helper)

@@ -19,7 +19,7 @@ _GENERAL_TYPES = frozenset({
     "phi4mm", "plamo2vl", "qwen3_5_moe_text", "qwen3_5_text", "qwen3_omni_moe", "raon1_mini", "ricursive",
     "sensenova_loop", "step3p7", "unlimited_svg", "xing4_0", "youtu_vl", "z1t", "zaya1_vl",
 })  # fmt: skip
-"""The *general* types, which run without an adapter. Each is the name of a package in `mlx_vlm.models`."""
+"""The model types that run with mlx-vlm's own code, without an adapter. Each names a package in `mlx_vlm.models`."""
 
 _OWN_ATTENTION_TYPES = frozenset({
     "ernie5_5_moe", "hy_v4", "inkling", "longcat_flash_sparse", "minimax_m3", "mistral5", "mistral_large3",
@@ -49,7 +49,7 @@ _OTHER_NAMES = {
 
 
 def vlm_package(model_type: str) -> str:
-    """The name under which mlx-vlm looks for a config's `model_type`."""
+    """The name of the package in `mlx_vlm.models` that implements a config's `model_type`."""
     return _OTHER_NAMES.get(model_type.lower(), model_type.lower())
 
 
@@ -59,5 +59,5 @@ def has_plain_attention(model_type: str) -> bool:
 
 
 def is_general(model_type: str) -> bool:
-    """Whether mlx-vlm runs this `model_type` without an adapter."""
+    """Whether mlx-vlm runs this `model_type` without model-specific adapter code in meshinfer."""
     return vlm_package(model_type) in _GENERAL_TYPES

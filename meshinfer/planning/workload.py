@@ -22,7 +22,7 @@ class Workload:
     context_tokens: Annotated[int, between(1, 2**31 - 1)] = DEFAULT_CONTEXT_TOKENS
     """Tokens that each slot adds to the KV cache pool. A higher value takes more memory in every layer."""
     concurrency: Annotated[int, between(1, 4096)] = DEFAULT_CONCURRENCY
-    """Slots: sessions that run at once. Further ones wait in the queue."""
+    """Number of slots, which is how many sessions run at once. Further sessions wait in the queue."""
     prompt_tokens: Annotated[int, between(1, 2**31 - 1)] = 256
     output_tokens: Annotated[int, between(1, 2**31 - 1)] = 256
     objective: Objective = "latency"
@@ -84,7 +84,7 @@ class Constraints:
     activations, but a running placement with any encoding is accepted.
     """
     channel: Literal["", ChannelKind] = ""
-    """Allow only placements that use this channel."""
+    """Allow only placements with this transport between runners: direct TLS, MLX's ring or RDMA."""
     kv_cache: Literal["", KvFormat, "auto"] = ""
     """The format of the KV cache.
 
@@ -100,22 +100,22 @@ class Constraints:
     changes it to `now` once smaller KV pools, evictions and an 8-bit KV cache have failed.
     """
     max_concurrency: Annotated[int, between(0, 4096)] = 0
-    """The number to which the slots may grow with demand. 0 if unset."""
+    """Limit up to which slots are added while requests wait. 0 if unset."""
 
     def slot_limit(self, concurrency: int) -> int:
-        """The `max_concurrency` of a placement with this many slots."""
+        """The limit for adding slots to a placement that starts with `concurrency` of them. 0 if none may be added."""
         return self.max_concurrency if self.max_concurrency > concurrency else 0
 
     def with_kv_choice(self, choice: KvChoice) -> Constraints:
-        """Apply a user's choice of KV format. With `auto`, smaller pools and evictions are tried before 8 bits."""
+        """Apply a user's KV cache format. `auto` is cleared, so that smaller pools and evictions precede 8 bits."""
         return replace(self, kv_cache="" if choice == "auto" else choice)
 
     @classmethod
     def like(cls, running: Placement) -> Constraints:
         """The constraints for a placement that replaces or supplements `running`.
 
-        It inherits the KV format and the user's choices of engine, slots and experts on disk. It may encode activations
-        only if `running` does.
+        The new placement inherits the KV format and the user's choices of engine, slots and experts on disk. It may
+        encode activations only if `running` does.
         """
         running = running.stands_in_for or running
         return cls(

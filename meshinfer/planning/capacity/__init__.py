@@ -1,1 +1,1 @@
-"""What fits: a seat's memory, the KV pool, and what is given up when memory is short. Start with `memory.py`."""
+"""Memory planning: a seat's needs, the KV pool's size, and fallbacks for scarce memory. Start with `memory.py`."""

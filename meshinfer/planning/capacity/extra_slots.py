@@ -23,14 +23,14 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement
 
 _LEAST_GAIN = 1.05
-"""The predicted gain in throughput for which the slots are doubled. Each doubling also slows every response."""
+"""Minimum predicted throughput gain for doubling an instance's slots. Each doubling also slows every response."""
 _LEAST_SLOT_TOKENS = 128
-"""The smallest share of the KV pool that is worth a slot."""
+"""Slots are added only while the KV pool has at least this many tokens for each slot."""
 
 
 def with_all_slots(placement: Placement) -> Placement:
-    """An equivalent placement whose `concurrency` includes the extra slots, for the memory model."""
-    if placement.extra_slots:  # extra slots take over the memory of the speculative rollback states
+    """Return `placement` with the slots added on demand counted in `concurrency`, for computing its memory."""
+    if placement.extra_slots:  # added slots reuse the memory that was reserved for rolling back draft tokens
         placement = replace(placement, rollback_states=False)
     return replace(placement, concurrency=placement.slots, context_tokens=placement.slot_tokens, extra_slots=0)
 
@@ -38,7 +38,7 @@ def with_all_slots(placement: Placement) -> Placement:
 def extra_slot_bytes(
     card: ModelCard, placement: Placement, seat_index: int, node: NodeCard, chunk_tokens: int
 ) -> Counter[str]:
-    """The memory that a placement's extra slots add to a seat, for each pool."""
+    """The memory that the slots added on demand take on one seat, for each memory pool."""
     if not placement.extra_slots:
         return Counter()
     card = replace(card, draft=None)
@@ -47,7 +47,7 @@ def extra_slot_bytes(
     )
     added = Counter(more.needs)
     added.subtract(less.needs)
-    # The memory model limits a chunk to one slot's share of the pool, but a prompt may still take more than its share.
+    # Do not let more slots lower the estimate of activation memory: one prompt may still fill the whole KV pool.
     added[MAIN_POOL] += max(0, less.activation_bytes - more.activation_bytes)
     return +added
 
@@ -55,7 +55,7 @@ def extra_slot_bytes(
 def without_extra_slots(
     card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int
 ) -> list[NodeCard]:
-    """Return `nodes` with the memory of a running placement's extra slots counted as usable."""
+    """Return `nodes` as if the running `placement` had freed the memory of the slots that it added on demand."""
 
     def freed(node: NodeCard) -> NodeCard:
         held = _bytes_on(node, card, placement, chunk_tokens)
@@ -67,7 +67,7 @@ def without_extra_slots(
 def best_extra_slots(
     card: ModelCard, placement: Placement, topology: Topology, sessions: int, session_tokens: int, chunk_tokens: int
 ) -> int:
-    """How many extra slots an instance should have for `sessions` running or waiting. Never fewer than it has.
+    """Choose how many slots to add to an instance's base number, for `sessions` requests. The count never falls.
 
     Args:
         card: the instance's model.

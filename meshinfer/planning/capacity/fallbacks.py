@@ -51,7 +51,7 @@ Permit = Callable[[Constraints], Constraints]
 
 @dataclass(frozen=True, slots=True)
 class SearchFallback:
-    """A fallback that the planner applies within a single query."""
+    """A way to save memory, such as dropping the MTP head, that the planner can apply within a single query."""
 
     name: str
     choose: Callable[[PlanQuery, Search], Preview]
@@ -75,7 +75,7 @@ class PoolFallback:
 
 @dataclass(frozen=True, slots=True)
 class LastResort:
-    """Permits a `SearchFallback` that costs accuracy or much speed."""
+    """A last step that permits a fallback which costs accuracy or much speed: 8-bit KV cache or experts on disk."""
 
     name: str
     permit: Permit
@@ -100,14 +100,14 @@ def _choose_chunk(query: PlanQuery, search: Search) -> Preview:
             break
         roomy = search(replace(query, prefill_chunk_tokens=tokens))
         uses_room = roomy.plans and roomy.plans[0].placement.chunk_tokens >= tokens
-        # Reuse the test for the MTP head: accept large chunks unless the plan is clearly slower or needs another node.
+        # Accept large chunks unless the plan is clearly slower or needs another node, the same rule as for MTP heads.
         if uses_room and is_head_worth_it(roomy.plans[0], best):
             return roomy
     return usual
 
 
 def _choose_snapshots(query: PlanQuery, search: Search) -> Preview:
-    """Reserve memory for snapshots, unless that is clearly slower."""
+    """Reserve memory for snapshots of recurrent states, unless that makes the plan clearly slower."""
     without = replace(query, snapshots=0)
     if not query.card.needs_snapshots:
         return search(without)
@@ -119,7 +119,7 @@ def _choose_snapshots(query: PlanQuery, search: Search) -> Preview:
 
 
 def _choose_head(query: PlanQuery, search: Search) -> Preview:
-    """Reserve memory for the MTP head, unless that is clearly slower or needs another node."""
+    """Reserve memory for the MTP head, unless the plan then is clearly slower or needs another node."""
     if query.card.any_head is None:
         return search(query)
     without = replace(query, card=without_mtp(query.card))
@@ -133,7 +133,7 @@ def _with_part_or_without(
 ) -> Preview:
     roomy = search(with_part)
     if roomy.plans and all(each.constraint != "memory" for each in roomy.refusals):
-        return roomy  # every node can hold the model with the optional part
+        return roomy  # no node lacks memory, so dropping the optional part cannot help
     tight = search(without)
     return roomy if roomy.plans and (not tight.plans or is_worth_it(roomy.plans[0], tight.plans[0])) else tight
 
@@ -227,7 +227,7 @@ def _choose_disk_experts(query: PlanQuery, search: Search) -> Preview:
 
 
 def spares_slow_node(resort: Preview, usual: Preview) -> bool:
-    """Whether the fallback's best plan omits a node of the usual plan and is clearly faster."""
+    """Whether the best plan in `resort` omits a node that the best plan in `usual` needs, and is clearly faster."""
     if not resort.plans:
         return False
     new, old = resort.plans[0], usual.plans[0]
@@ -239,9 +239,9 @@ def spares_slow_node(resort: Preview, usual: Preview) -> bool:
 
 
 def _most_slots(query: PlanQuery, slots: range) -> int:
-    """The largest number of expert slots per layer with which the model fits into the nodes' combined memory.
+    """The largest number of experts per layer that the nodes' combined memory can cache.
 
-    With fewer slots, a search would leave some nodes' memory unused.
+    With a lower number, a search would leave some nodes' memory unused.
     """
     staying = (node for node in query.allowed_nodes if not node.takes_nothing)
     nodes = sorted(staying, key=lambda node: (-node.memory_free_bytes, node.node_id))
@@ -260,7 +260,7 @@ def _permit_disk_experts(constraints: Constraints) -> Constraints:
 
 
 def _choose_activations(query: PlanQuery, search: Search) -> Preview:
-    """With `activations="auto"`, take the most exact encoding that is not clearly slower, and list the others."""
+    """With `activations="auto"`, choose the most precise encoding that is not clearly slower than a coarser one."""
     if query.constraints.activations != "auto":
         return search(query)
     previews = [search(query.constrained(activations=each)) for each in get_args(ActivationEncoding)]
@@ -292,7 +292,7 @@ def _choose_kv_format(query: PlanQuery, search: Search) -> Preview:
 
 
 def _for_lack_of_memory(in_8_bits: Preview, workload: Workload) -> Preview:
-    """Annotate the preview with why its KV cache has 8 bits, or with a note that even 8 bits do not fit."""
+    """Add to the planner's result why its KV cache has 8 bits, or that the model does not fit even with 8 bits."""
     if in_8_bits.plans:
         best, *others = in_8_bits.plans
         why = f"the KV cache has 8 bits, because the model and {workload.pool_tokens:,} tokens do not fit with 16"
@@ -316,7 +316,7 @@ FALLBACKS = (
     SearchFallback("no MTP head", _choose_head, _trim_head),
     SearchFallback("another engine", _choose_engines),
     SearchFallback("no vision encoder", _choose_encoder, _trim_encoder),
-    # The next three fallbacks apply only if the constraints permit them.
+    # Experts on disk, encoded activations and an 8-bit KV cache apply only if the constraints permit them.
     SearchFallback("experts on the disk", _choose_disk_experts),
     SearchFallback("encoded activations", _choose_activations),
     SearchFallback("8-bit KV cache", _choose_kv_format),
@@ -339,12 +339,12 @@ def search_with_fallbacks(query: PlanQuery, search: Search) -> Preview:
 
 
 def trimmed(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> Placement:
-    """Drop the optional parts of a placement that do not fit into the memory of `nodes`.
+    """Drop a placement's vision encoder, MTP head, snapshots or large chunks if they do not fit on `nodes`.
 
     This is for placements that did not come from a search: user-supplied, repaired or resized ones.
     """
     largest, placement = placement.chunk_tokens, replace(with_usual_chunk(placement), shrinks_chunks=True)
-    for row in reversed(_rows(SearchFallback)):  # Reverse order gives memory to the most important optional part first.
+    for row in reversed(_rows(SearchFallback)):  # reversed, so that the vision encoder gets its memory first
         if row.trim:
             placement = row.trim(card, placement, nodes, chunk_tokens)
     return with_fitting_chunk(card, replace(placement, chunk_tokens=largest), nodes, chunk_tokens)
@@ -367,12 +367,12 @@ def pool_steps(pools: Sequence[T], usual: int | None, *, evicts: bool) -> list[S
 
 
 def last_resort_permits() -> list[Permit]:
-    """The permissions to add, one after the other, while no pool fits even after evictions."""
+    """Functions that relax the constraints one by one, for use while the model does not fit even after evictions."""
     return [row.permit for row in _rows(LastResort)]
 
 
 def with_last_resorts(constraints: Constraints) -> Constraints:
-    """Return `constraints` with the permissions of every `LastResort` applied."""
+    """Return `constraints` with an 8-bit KV cache and experts on disk permitted, unless the user ruled them out."""
     for permit in last_resort_permits():
         constraints = permit(constraints)
     return constraints

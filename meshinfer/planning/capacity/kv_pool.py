@@ -24,13 +24,13 @@ often.
 BORROWING_TOKENS = 512
 """Longest session that may borrow pool space that a long prompt has not filled yet.
 
-A borrower that does not finish in time is preempted, and may lose its KV cache.
+If such a session is still running when the prompt needs the space, it is preempted and may lose its KV cache.
 """
 
 Age = tuple[int, int]
 """A sort key that puts the oldest session first: (priority, arrival number).
 
-The priority is 0 for a session that began before a repair, and 1 otherwise.
+The priority is 0 for a session that began before a failover, and 1 otherwise.
 """
 
 
@@ -55,7 +55,7 @@ class KvPool:
     tokens: int
 
     def spare_tokens(self, running: Iterable[PoolClaim]) -> int:
-        """The tokens left when all prompts are prefilled and each session has its headroom. May be negative."""
+        """Free tokens in the KV pool once all prompts are prefilled and each session has room to grow. May be < 0."""
         return self.tokens - sum(self._wanted(claim) for claim in running)
 
     def fits(self, claim: PoolClaim, running: Sequence[PoolClaim], reserved_tokens: int = 0) -> bool:

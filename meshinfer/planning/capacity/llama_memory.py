@@ -73,7 +73,7 @@ def devices_for(node: NodeCard, card: ModelCard) -> tuple[Device, ...]:
 
 
 def ram_pool(node: NodeCard) -> str | None:
-    """The memory pool of the node's CPU. None for an extra GPU's node, which has no CPU or RAM of its own."""
+    """The memory pool of the node's CPU. None for a node that represents only an additional GPU of its machine."""
     return next((each.pool for each in llama_devices(node) if each.is_cpu), None)
 
 
@@ -161,7 +161,7 @@ class LlamaNeeds:
                 (MTP_WINDOW_TOKENS + 3 * self._chunk) * head.streams * card.hidden_size * _FLOAT_BYTES
             )
         self._first = DeviceBytes()
-        """Memory for the draft model and vision encoder, which only the first stage holds, on its last device."""
+        """Memory for the draft model and vision encoder. Only the first stage holds them, on its last device."""
         if (draft := card.draft) is not None:
             tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
             needs = LlamaNeeds(replace(without_mtp(draft), vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
@@ -226,7 +226,7 @@ class LlamaNeeds:
         """
         ends = self._ends(start, end, has_embedding=False) if is_last else DeviceBytes()
         activations = ends.activations + self._compute + (self._staging if has_cpu_work else 0)
-        # In the main pool, the GPU driver's context is already counted in the runner's overhead.
+        # For the node's primary GPU, the driver's context is already counted in the runner's overhead.
         context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else GPU_CONTEXT_BYTES
         return DeviceBytes(ends.weights, ends.cache, activations, context)
 
@@ -287,7 +287,7 @@ class LlamaNeeds:
     def _embedder_by_device(
         self, embedder: EmbedderCard, cpu: Device | None, gpus: Sequence[Device]
     ) -> list[tuple[Device, DeviceBytes]]:
-        """An embedder's memory by device. It runs on one device, but its embedding table stays in RAM."""
+        """An embedding model's memory by device. It runs on one device, but its token embeddings stay in RAM."""
         card = self.card
         whole = DeviceBytes(card.weight_bytes(0, card.layer_count, ARITHMETIC), activations=embedder.working_bytes)
         if not gpus:
@@ -333,7 +333,7 @@ class LlamaNeeds:
 
 
 def _pool_name(node: NodeCard, pool: str) -> str:
-    """`RAM`, or the name of the GPU that has this pool."""
+    """The display name of a memory pool: `RAM`, or the name of its GPU."""
     device = next((each for each in llama_devices(node) if each.pool == pool), None)
     if device is None:
         return pool or node.accelerator

@@ -142,7 +142,7 @@ def seat_memory(
 
 
 def llama_needs(card: ModelCard, placement: Placement, prefill_chunk_tokens: int) -> LlamaNeeds:
-    """Build llama.cpp's memory model, with the KV pool and the optional parts of `placement`."""
+    """Build llama.cpp's memory model for `placement`, with its KV pool, MTP head, vision encoder and snapshots."""
     card = with_draft_window(with_vision(card, wanted=placement.vision))
     chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     pool = placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format
@@ -152,7 +152,7 @@ def llama_needs(card: ModelCard, placement: Placement, prefill_chunk_tokens: int
 
 
 def _disk_bytes(layer: LayerCard, arithmetic: Arithmetic, expert_slots: int) -> int:
-    """Bytes of a layer's experts that have no slot in memory and stay on disk. 0 if `expert_slots` is 0."""
+    """Bytes of a layer's experts that stay on disk if `expert_slots` of them are cached. 0 slots: no offload."""
     size = max(0, layer.experts - expert_slots) * layer.expert.resident(arithmetic) if expert_slots else 0
     return min(size, layer.weights.resident(arithmetic))
 
@@ -327,13 +327,13 @@ def activation_bytes(
             0 if fuses_attention(card, arithmetic, lacks_fused_prefill) else 1 if arithmetic.converts_weights else 2
         )
         pairs = chunk * full_chunk_end(context_tokens, concurrency, shrinks_chunks)
-        if card.vision:  # an image's bidirectional run is one step
+        if card.vision:  # an image's tokens attend to each other, so they must all run in one step
             pool_tokens = context_tokens * concurrency
             pairs = max(pairs, card.vision.longest_run * min(pool_tokens, card.max_context_tokens or pool_tokens))
         scores = copies * heads * pairs * element
         peak = max((8 * card.hidden_size + 4 * inner) * chunk * element + scores, recurrent) + growth
-        # Add each expert's input and output for the tokens beyond the default chunk size. Up to that size the margins
-        # cover them.
+        # Add the routed experts' inputs and outputs, but only for tokens beyond the default chunk size. Up to that
+        # size, the estimate's safety margin covers them.
         routed = 2 * max(card.layers[index].experts_per_token for index in distinct.values()) * card.hidden_size
         peak += routed * max(0, chunk - PREFILL_CHUNK_TOKENS) * element
     if card.kv_element_bytes(arithmetic) < element and not _attends_as_stored(card, arithmetic):
@@ -390,7 +390,7 @@ def fuses_attention(card: ModelCard, arithmetic: Arithmetic, lacks_fused_prefill
 
     `lacks_fused_prefill` comes from the node's card.
     """
-    # mlx-vlm's other models hold an indexer's scores, or a bias, for each head and pair of tokens.
+    # mlx-vlm's models without plain attention hold an indexer's scores, or a bias, for each head and token pair.
     if card.extra and not (card.extra == "vlm" and has_plain_attention(card.model_type)):
         return False
     if arithmetic is not Arithmetic.AS_STORED:
@@ -399,7 +399,7 @@ def fuses_attention(card: ModelCard, arithmetic: Arithmetic, lacks_fused_prefill
     if lacks_fused_prefill and any(layer.kv_elements_per_token for layer in card.layers):
         return False
     if not pair_flops or not card.attention_heads:
-        return True  # no attention, or the card lacks the data
+        return True  # the model has no attention, or its head sizes are unknown
     widths = {flops / (4 * card.attention_heads) for flops in pair_flops}
     return widths <= _FUSED_HEAD_WIDTHS and card.float_bytes_per_element == 2 and card.model_type not in _OWN_ATTENTION
 

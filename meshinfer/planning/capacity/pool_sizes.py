@@ -33,7 +33,7 @@ from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 from meshinfer.topology.placement import LLAMA_ENGINE
 
 HEADROOM_TOKENS = 256
-"""Space for the response that a session should have when it starts. A longer response grows the pool later."""
+"""Tokens of KV pool to provide for a response, beyond its prompt. A longer response grows the pool later."""
 CONTEXT_STEP = 256
 """Granularity of context sizes, in tokens. A finer step would be lost in the fluctuation of free memory."""
 GROWTH = 2
@@ -75,7 +75,7 @@ def pool_sizes(workload: Workload, tokens: int, limit: int) -> list[Workload]:
 
 
 def with_pool(workload: Workload, pool_tokens: int, limit: int) -> Workload:
-    """`workload` with the same slots and the smallest pool of at least `pool_tokens`, as far as `limit` allows."""
+    """Resize `workload`'s KV pool to at least `pool_tokens`, keeping its slots. `limit` caps each slot's context."""
     context = -(-pool_tokens // (workload.concurrency * CONTEXT_STEP)) * CONTEXT_STEP
     most = workload.context_tokens if pool_tokens <= workload.pool_tokens else limit
     return replace(workload, context_tokens=min(context, most))
@@ -129,7 +129,7 @@ def fits_in_some_order(
     kv_format: KvFormat,
     constraints: Constraints,
 ) -> bool:
-    """Whether `nodes` hold the model and one conversation, largest first or in one of a few other orders."""
+    """Whether the model and one conversation fit on `nodes`. A few pipeline orders are tried, largest node first."""
     able = (node for node in nodes if engines_on(node, card))
     largest = sorted(able, key=lambda node: (-node.memory_free_bytes, node.node_id))[: card.layer_count]
     orders = islice(permutations(largest), _MOST_ORDERS)
@@ -150,11 +150,11 @@ def fits_in_order(
 ) -> bool:
     """Whether `nodes` hold the model if each is filled before the next, as far as its memory and disk allow.
 
-    Another order may fit if this does not. Only `engine` and `disk_experts` are read from `constraints`. With experts
-    on disk, MLX uses `expert_slots`, or the minimum if that is 0.
+    Only the given order is tried. Only `engine` and `disk_experts` are read from `constraints`. With experts on disk,
+    MLX uses `expert_slots`, or the minimum if that is 0.
     """
     slots = expert_slots or min(slot_counts(card), default=0) if constraints.disk_experts else 0
-    card = replace(without_mtp(card), vision=None)  # the MTP head and the vision encoder are optional
+    card = replace(without_mtp(card), vision=None)  # the model can run without its MTP head and vision encoder
     card = with_draft_window(card)
 
     @cache

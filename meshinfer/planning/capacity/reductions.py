@@ -17,15 +17,16 @@ from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 from meshinfer.topology.placement import Placement
 
 _IN_USE_SECONDS_PER_TOKEN, _LONGEST_IN_USE_SECONDS = 0.25, 3600.0
-"""A conversation counts as in use for ten minutes at 2,400 tokens, and for an hour from 14,400.
+"""How long an idle conversation counts as in use: ten minutes at 2,400 tokens, and at most an hour, from 14,400.
 
-Raising these keeps a KV cache in 8 bits for longer. Lowering them makes a coding agent prefill again after a break.
+Higher values delay the switch from an 8-bit KV cache back to 16 bits. Lower values make a coding agent prefill again
+after a break.
 """
 _BITS = dict(zip(get_args(KvFormat), (32, 16, 8), strict=True))
 
 
 class Merits(NamedTuple):
-    """A placement's score in each respect that a fallback can reduce, capped at what its load asked for."""
+    """A placement's score for each feature that scarce memory can reduce, capped at what the user asked for."""
 
     experts: bool
     kv_cache: int
@@ -59,7 +60,7 @@ class Merits(NamedTuple):
 
 
 def reductions(placement: Placement) -> dict[str, str]:
-    """Describe what the placement lacks, by the names of `Merits`. Empty if it is not reduced."""
+    """Describe each feature that the placement gave up for lack of memory, keyed by the field names of `Merits`."""
     if placement.embedder:
         return {}
     wanted, has = placement.asked, Merits.of(placement)
@@ -80,7 +81,7 @@ def in_use_seconds(tokens: int) -> float:
 
 
 def fuller_variants(running: Placement, limit: int, *, is_in_use: bool) -> Iterator[Placement]:
-    """Yield `running` with KV formats, pool sizes and draft models that may undo a reduction, least reduced first.
+    """Yield variants of `running` that regain KV precision, pool size or a draft model, the most complete first.
 
     Their seats are those of `running`, and may not fit. `limit` is the model's context limit. A conversation that
     `is_in_use` keeps its format and its pool. Otherwise a grown pool may shrink, since it grows again on demand.

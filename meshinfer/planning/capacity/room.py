@@ -67,12 +67,12 @@ def grown(
 
 
 def room_tokens(query: PlanQuery, placement: Placement, most: int) -> int:
-    """The longest conversation, up to `most`, that `placement` can grow to without dropping optional parts."""
+    """The largest KV pool, up to `most` tokens, that `placement` can reach with the same layers and features."""
     return min(most, grown(placement, most, query.topology.nodes, query.card, query.prefill_chunk_tokens).pool_tokens)
 
 
 def checked(query: PlanQuery, placement: Placement) -> Plan | None:
-    """`placement` with its prediction for the query's workload. None if it is impossible."""
+    """Validate `placement` and predict its times for the query's workload. Return None if it is invalid."""
     verdict = validate_placement(
         placement,
         query.topology,
@@ -116,7 +116,7 @@ def _is_worth_room(fastest: Plan, roomy: Plan, tokens: int) -> bool:
     old, new = fastest.placement, roomy.placement
     if new.mtp < old.mtp:
         return False
-    # Each additional node must stay awake, and is no longer available as a backup.
+    # Avoid adding a node just for headroom: it would have to stay awake, and could no longer serve as a backup.
     if len(new.node_ids) > len(old.node_ids) and (len(old.node_ids) == 1 or tokens <= _USUAL_POOL_TOKENS):
         return False
     assert fastest.prediction is not None
@@ -145,7 +145,7 @@ def _roomiest(query: PlanQuery, best: Plan, goal: int, accepts: Callable[[Plan, 
 def _with_room_for(query: PlanQuery, like: Placement, tokens: int) -> Plan | None:
     """Plan a layer split that could hold a KV pool of `tokens`, or return None if there is none.
 
-    The returned plan has the pool size of `like`, and the optional parts of `like` that fit.
+    The returned plan has the pool size of `like`, and also its MTP head and vision encoder if they fit.
     """
     found = plan_for(replace(query, workload=with_pool(query.workload, tokens, context_limit(query.card)))).plans
     parts = {"context_tokens": like.context_tokens, "mtp": like.mtp, "vision": like.vision}

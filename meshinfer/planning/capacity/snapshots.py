@@ -1,4 +1,4 @@
-"""Chooses the number of snapshots for which a placement reserves memory. Pure.
+"""Chooses for how many snapshots of recurrent states and sliding windows a placement reserves memory. Pure.
 
 Recurrent states and sliding windows cannot be truncated, so the prefix cache keeps copies of them. All stages take
 snapshots at the same positions, so the number belongs to the placement, and its fullest node limits it.
@@ -25,13 +25,13 @@ from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement
 
 USUAL_SNAPSHOTS = 3
-"""Number of snapshots that one conversation needs: after its system prompt, before its last turn, and at the end of the
-prompt.
+"""Number of recurrent-state snapshots that one conversation needs: after its system prompt, before its last turn, and
+at the end of the prompt.
 
 Raising it splits models over more nodes.
 """
 SNAPSHOTS_PER_SLOT = 2
-"""A placement has at most this number × (slots + 1) snapshots.
+"""A placement reserves at most this number × (slots + 1) snapshots of recurrent states for its prefix cache.
 
 Raising it takes memory from other models: a snapshot takes up to 800 MB.
 """
@@ -40,7 +40,7 @@ Raising it takes memory from other models: a snapshot takes up to 800 MB.
 def with_snapshots(
     card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int
 ) -> Placement:
-    """Return `placement` with as many snapshots as fit into its nodes' spare memory.
+    """Return `placement` with as many recurrent-state snapshots as fit into its nodes' spare memory.
 
     If there are more than `USUAL_SNAPSHOTS`, the snapshots take at most half of a node's spare memory, and no more than
     the KV cache pool takes there.
@@ -68,7 +68,7 @@ def with_snapshots(
 def _with_rollback_states(
     card: ModelCard, plain: Placement, nodes: Mapping[NodeId, NodeCard], prefill_chunk_tokens: int
 ) -> Placement:
-    """Reserve recurrent states for rolling back draft tokens, if they take at most half of each pool's free memory."""
+    """Reserve recurrent states for rolling back draft tokens, if they need at most half of each GPU's spare memory."""
     wanted = replace(plain, rollback_states=True)
     on_gpus = any(seat.offload.uses_only_gpus(seat.layers) for seat in plain.seats)
     if not (on_gpus and wanted.rollback_tokens and card.model_type in ROLLING_BACK):

@@ -81,7 +81,7 @@ def suitable_drafts(card: ModelCard, stored: Iterable[ModelCard]) -> list[ModelC
         return is_alike and not draft.embedder and share(draft) <= LARGEST_SHARE
 
     def rank(draft: ModelCard) -> tuple[float, str]:
-        # Heads of a model's successive versions have equal shapes, so rank them by name similarity.
+        # The MTP heads of a model's successive versions have equal shapes, so rank them by name similarity.
         if draft.is_separate_head:
             return -1 - SequenceMatcher(None, card.model_id, draft.model_id).ratio(), draft.model_id
         return abs(math.log(share(draft) / BEST_SHARE)), draft.model_id
@@ -92,7 +92,7 @@ def suitable_drafts(card: ModelCard, stored: Iterable[ModelCard]) -> list[ModelC
 def takes_auto_draft(placement: Placement, topology: Topology) -> bool:
     """Whether the placement has no other source of draft tokens, and all its nodes allow a draft model."""
     nodes = map(topology.by_id.get, placement.node_ids)
-    # Require direct channels: a runner in an MLX distributed group would have to reload to drop the draft model.
+    # Exclude MLX's ring and RDMA: a runner in an MLX distributed group must reload to drop the draft model.
     is_open = not (placement.draft or placement.mtp or placement.embedder) and placement.channel == DIRECT
     return is_open and not placement.shuns_drafts and all(node and node.speculates for node in nodes)
 
@@ -106,7 +106,7 @@ def priced(query: PlanQuery, placement: Placement, draft: ModelCard) -> AutoDraf
         return None
     if auto.is_head and not can_run_head(draft, placement, [by_id[it] for it in placement.node_ids]):
         return None
-    # Assume the full draft window, so that the memory figure holds for any KV pool size.
+    # Size the draft model's KV cache for its maximum context, so that the figure holds if the KV pool grows.
     full = replace(placement, context_tokens=DRAFT_WINDOW_TOKENS, auto_draft=auto)
     index, chunk_tokens = placement.seats.index(seat), query.prefill_chunk_tokens
     without = seat_memory(query.card, full, index, node, chunk_tokens).needs
@@ -166,7 +166,7 @@ def with_auto_draft(
 
 
 def _shifted(query: PlanQuery, plan: Plan, wanted: Placement, reduced: Topology) -> Plan | None:
-    """Shift the cuts of `wanted` to fit the `reduced` memory. None if the result is worse than `plan`."""
+    """Move layers between the stages of `wanted` to fit the `reduced` memory. None if that is worse than `plan`."""
     if not can_shift(wanted):
         return None
     cuts = [*(seat.start for seat in wanted.seats), wanted.layer_count]

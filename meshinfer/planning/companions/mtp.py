@@ -21,7 +21,7 @@ from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 
 
 def with_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> Placement:
-    """Return `placement` with the MTP head enabled if it can run and fits beside the usual snapshots."""
+    """Enable the placement's MTP head if it can run, and fits without displacing the prefix cache's usual snapshots."""
     if not can_run_head(card, placement, [node for node in nodes if node.node_id in placement.node_ids]):
         return replace(placement, mtp=False) if placement.mtp else placement
     tried = replace(placement, mtp=True, snapshots=min(placement.snapshots, USUAL_SNAPSHOTS))

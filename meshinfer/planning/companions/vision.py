@@ -56,7 +56,7 @@ def is_worth_it(with_encoder: Plan, without: Plan, workload: Workload) -> bool:
 
 
 def missing_extra(card: ModelCard, first: Sequence[NodeCard], engines: Sequence[str]) -> str:
-    """The vision encoder's extra, if installing it is all that images need. See `why_impossible` for the arguments."""
+    """The optional package whose absence alone prevents image input, or "". Arguments as in `why_impossible`."""
     if card.vision is None or {*engines} - {card.vision.engine}:
         return ""
     return card.vision.extra if first and not any(can_encode(node, card) for node in first) else ""

@@ -1,4 +1,4 @@
-"""All-reduce in tensor groups: which nodes support it, over which channels, and its time in their engines.
+"""All-reduce for tensor parallelism: which nodes support which transport, and the time spent in the engine.
 
 `cost.all_reduce_seconds` adds the time on the links.
 """
@@ -26,7 +26,7 @@ On two cores it takes 6 ms with three ranks and 20 ms with four, because a waiti
 
 
 def can_add_up(node: NodeCard, channel: ChannelKind) -> bool:
-    """Whether the node can be a rank of a tensor group over this channel."""
+    """Whether the node can take part in a tensor-parallel all-reduce over this transport."""
     return channel == DIRECT or channel in node.mlx_channels
 
 

@@ -45,7 +45,7 @@ _LEAST_FULL_CHUNK_END = 4096
 
 
 def full_chunk_end(context_tokens: int, concurrency: int, shrinks_chunks: bool) -> int:
-    """The last position at which a full-size chunk's attention scores fit, given these fields of a placement."""
+    """The last prompt position at which the attention scores of a full-size prefill chunk fit the reserved memory."""
     if not shrinks_chunks or concurrency > _FEW_SLOTS:
         return context_tokens
     return min(context_tokens, max(_LEAST_FULL_CHUNK_END, context_tokens * concurrency // _FULL_CHUNK_PARTS))
@@ -74,7 +74,7 @@ def mean_chunk_tokens(tokens: int, positions: range, most_scores: int) -> int:
 
 
 def timely_tokens(token_seconds: float, seconds: float = ALONE_SECONDS, least: int = ALONE_LEAST_TOKENS) -> float:
-    """The chunk size that takes `seconds`, raised to the minimum chunk size if necessary."""
+    """The size of a prefill chunk that takes `seconds`, raised to the minimum chunk size if necessary."""
     return max(seconds / token_seconds, min(least, LONGEST_SECONDS / token_seconds), LEAST_TOKENS)
 
 

@@ -28,9 +28,9 @@ from meshinfer.topology.speed import ChunkCost
 LARGEST_CHUNK_TOKENS = 4096
 """The largest prefill chunk. Its buffers take about 2 GB on each device for gpt-oss-120b."""
 _EXPERT_TOKENS = 32
-"""The tokens that an average expert should get from one chunk. With 8, the CPU kernels take 1.3 to 1.9 times as long."""
+"""Target number of tokens per expert in a prefill chunk. With only 8, the CPU kernels take 1.3 to 1.9 times as long."""
 _MEMORY_SHARE = 1 / 8
-"""Larger chunks may raise a placement's memory need by this fraction, or by more if it uploads experts.
+"""Fraction by which larger prefill chunks may raise a placement's memory. No limit if experts are copied to a GPU.
 
 Raising it takes memory from other models.
 """
@@ -39,14 +39,14 @@ Raising it takes memory from other models.
 _SKIP_PADDING = frozenset({"qwen3_5", "qwen3_5_moe", "qwen3_next", "qwen35", "qwen35moe"})
 """The recurrent model types, and GGUF architectures, whose mlx-lm code keeps padding out of the state.
 
-Others would silently give wrong tokens.
+Other recurrent models would silently give wrong tokens if prompts of unequal length were batched.
 """
 _LEAST_PADDING_TOKENS = 4
-"""Even on a slow CPU, reading the weights takes as long as prefilling this many tokens."""
+"""Padding tokens that are always worth a saved step: even on a slow CPU, reading the weights takes at least as long."""
 
 
 def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard]) -> ChunkCost:
-    """The predicted time of a chunk at the start of a prompt."""
+    """Predict a prefill chunk's fixed time and time per token, at the start of a prompt."""
     by_id, tokens = {node.node_id: node for node in nodes}, PREFILL_CHUNK_TOKENS
     times: list[tuple[float, float]] = []
     for seat in placement.leads:
@@ -101,9 +101,9 @@ def holds_scores(card: ModelCard, placement: Placement, nodes: Mapping[NodeId, N
 
 
 def reserved_scores(placement: Placement, usual_tokens: int, position: int = 0) -> int:
-    """Number of attention scores per head for which a placement that `holds_scores` reserves memory.
+    """Number of attention scores per head for which a placement without fused attention reserves memory.
 
-    It limits chunk size × end position.
+    A prefill chunk's size × its end position must not exceed this number.
 
     The KV pool is assumed to have grown to at least `position` tokens.
     """
@@ -134,7 +134,7 @@ def with_best_chunk(card: ModelCard, placement: Placement, nodes: Sequence[NodeC
 
     tokens = 0
     if any(layer.experts for layer in card.layers):
-        # The speed may not be measured yet, and a low guess must not keep chunks small for as long as the model is loaded.
+        # Use at least the size that suits the experts: a low assumed speed must not keep chunks small permanently.
         expected = expected_chunk_tokens(card, placement, nodes, LARGEST_CHUNK_TOKENS)
         tokens = max(expected, chunk_cost(card, placement, nodes).full_tokens)
         most_bytes = math.inf if uploads_experts(placement) else (1 + _MEMORY_SHARE) * need(PREFILL_CHUNK_TOKENS)

@@ -62,7 +62,7 @@ class LayerWork:
     """Work of one layer: bytes to read and FLOPs to compute."""
 
     dense_bytes: float
-    """Weights that every step reads, all but the experts."""
+    """Size of the layer's weights without its experts. Every step reads all of them."""
     flops_per_token: float
     """Two FLOPs for each parameter that a token uses."""
     cache_bytes_per_token: float = 0.0
@@ -86,7 +86,7 @@ class LayerWork:
     """
     state_elements: float = 0.0
     shares_cache: bool = False
-    """Whether the keys and values are those of an earlier layer."""
+    """Whether the layer reads an earlier layer's KV cache instead of having its own."""
     cache_read_factor: float = 1.0
     """Time to read one byte of this layer's KV cache, relative to a cache stored as floats."""
 
@@ -106,7 +106,7 @@ class LayerWork:
 
 @dataclass(frozen=True, slots=True)
 class ModelWork:
-    """Work of a whole model."""
+    """The bytes to read, FLOPs to compute and activations to send for a whole model."""
 
     layers: tuple[LayerWork, ...]
     embedding_row_bytes: float
@@ -166,7 +166,7 @@ class StageSpeed:
     shares: tuple[float, ...] = ()
     """Each rank's share of every layer, with a sum of 1. Empty: equal shares."""
     work: ModelWork | None = None
-    """The model's work in this engine's float type. If None, cost functions use their `model` argument."""
+    """The model's bytes and FLOPs in this stage's float type. If None, cost functions use their `model` argument."""
     heads: tuple[NodeSpeed, ...] = ()
     """Speed of each rank on the LM head, whose weights may have another format. If empty, `ranks` applies."""
     sum_seconds: float = 0.0
@@ -176,7 +176,7 @@ class StageSpeed:
     runs: tuple[DeviceRun, ...] = ()
     """The layers grouped by device, if the engine uses several devices.
 
-    `ranks` then covers only the work outside the layers.
+    The speeds in `ranks` then apply only to the embedding, the LM head and the step's overhead.
     """
     experts: tuple[NodeSpeed | None, ...] = ()
     """Speed of each rank on experts, used only without `runs`. If empty or None, `ranks` applies."""
@@ -438,7 +438,7 @@ def step_to_ranks_seconds(inner: LinkSpeed, tokens: int) -> float:
 
 
 def overhead_seconds(stage: StageSpeed) -> float:
-    """Fixed overhead of one step."""
+    """A stage's fixed overhead per step: that of its slowest rank."""
     return max(node.step_overhead_seconds for node in stage.ranks)
 
 
@@ -495,7 +495,7 @@ def _messages(model: ModelWork, stages: Sequence[StageSpeed], tokens: int) -> li
 
 
 def _transfers(messages: Sequence[float], hops: Sequence[LinkSpeed]) -> list[float]:
-    """Transmission time of each message."""
+    """Transmission time of each stage's activations to the next stage, without latency."""
     return [bytes_ / link.bandwidth_bytes_per_second for bytes_, link in zip(messages, hops[:-1], strict=True)]
 
 
@@ -515,7 +515,7 @@ def best_micro_batches(
     best, tried = (1, 0.0), 0
     for count in range(1, min(concurrency, in_flight) + 1 if hops else 2):
         batch = -(-concurrency // count)
-        if batch == tried:  # more micro-batches of this size cannot be faster
+        if batch == tried:  # a lower count already had this batch size, and more cannot be faster
             continue
         tried = batch
         step = [decode_time(model, stage, batch, context).seconds for stage in stages]
@@ -553,7 +553,7 @@ class PrefillTime:
 def chunks_of(prompt_tokens: int, chunk_tokens: int) -> tuple[int, int]:
     """Return (number of prefill chunks, tokens per chunk) for a prompt, assuming chunks of equal size.
 
-    They exclude the prompt's last token, which the first decode step processes.
+    The chunks exclude the prompt's last token, which the first decode step processes.
     """
     prefilled = max(1, prompt_tokens - 1)
     count = -(-prefilled // chunk_tokens)
@@ -635,7 +635,7 @@ def predict(
 
 
 def worth_moving(now_seconds: float, then_seconds: float) -> bool:
-    """Whether to replace a running placement, with objective `now_seconds`, by one with `then_seconds`."""
+    """Whether `then_seconds` is shorter than `now_seconds` by more than `HYSTERESIS`, and so justifies a change."""
     return now_seconds - then_seconds > HYSTERESIS * now_seconds
 
 

@@ -73,13 +73,14 @@ Estimates for file copies always use this value. A measurement would have to wri
 RETRANSMIT_SECONDS = 0.2
 """Minimum delay by a lost packet: TCP's shortest retransmission timeout on Linux."""
 WITHIN_A_NODE = LinkSpeed(25e-6, 1e9, 25e-6)
-"""Link between two seats of one node. A 4 KB frame and its acknowledgement take 0.05 ms on loopback (measured): half of
-that for latency, half for software."""
+"""The link speed between two seats of one node. A 4 KB frame and its acknowledgement take a measured 0.05 ms on
+loopback, counted half as latency and half as software overhead.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRates:
-    """Speed of a node with one model."""
+    """A node's speeds for one model's layers, LM head and experts."""
 
     layers: NodeSpeed
     head: NodeSpeed
@@ -100,12 +101,12 @@ def has_speeds(node: NodeCard) -> bool:
 
 
 def assumed_speed(node: NodeCard) -> NodeSpeed:
-    """The speed of a node without measurements."""
+    """The deliberately low speed that the planner assumes for a node without measurements."""
     return UNMEASURED_WITHOUT_KERNELS if node.arithmetic.converts_weights else UNMEASURED_NODE
 
 
 def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
-    """Speed of `node` with the weight formats and the recurrences of `card`."""
+    """The node's speeds for the weight formats and recurrent layers of the model `card`."""
     if not has_speeds(node):
         speed = assumed_speed(node)
         why = "its measured speed is implausible" if node.speeds else "speed not measured yet"
@@ -147,9 +148,9 @@ def gpus_beside_cpu(node: NodeCard) -> set[str]:
 
 
 def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
-    """The speed of a llama.cpp device with `card`. Load from other programs slows down only the CPU."""
+    """The speed of a llama.cpp device for the model `card`. Load from other programs slows down only the CPU."""
     device = node.device(device_id)
-    # Model llama.cpp as a node with the CPU kernels: both compute with weights as stored and have fused recurrences.
+    # Treat llama.cpp like MLX with our CPU kernels: both compute with weights as stored, and fuse recurrences.
     with_kernels = replace(node, computes_float32=True, keeps_weights=True, speeds=())
     if device is not None and has_device_speeds(node, device):
         return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), device.speeds, card)
@@ -250,7 +251,7 @@ def _quantised_if_any(rate: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class LinkRates:
-    """Speed of a link."""
+    """A link's latency and bandwidth, with a note on which of them are assumed."""
 
     speed: LinkSpeed
     assumed: str = ""

@@ -33,7 +33,7 @@ _ROUTER_WAIT_SECONDS = 0.9e-3
 (ml-explore/mlx-lm#1438).
 """
 _STACK_WAIT_SECONDS, _STACK_EXPERTS = 0.3e-3, 6
-"""The wait per stack of experts, and the number of Q4_K experts in a full stack.
+"""A GPU's wait for each stack of experts that it loads from disk, and the number of Q4_K experts in a full stack.
 
 A stack is a batch of experts that missed the cache and are converted or uploaded together. The wait is 0.2 to 0.35 ms
 on an M4.
@@ -47,7 +47,7 @@ result's size.
 _CPU_CONVERSION_BYTES_PER_SECOND = 1.5e8
 """Rate at which a CPU converts GGUF blocks, measured with Q4_K and without the CPU kernels."""
 _SLOT_UPLOAD_BYTES_PER_SECOND = 6e9
-"""Rate of expert uploads to a GPU's slots.
+"""Rate at which MLX uploads experts into a discrete GPU's expert cache.
 
 It is half the rate of a laptop's PCIe 4.0 x8, because the bytes are first copied within the RAM.
 """
@@ -124,9 +124,9 @@ def cached_expert_speed(node: NodeCard, card: ModelCard, expert_slots: int) -> N
 
 
 def _filling_seconds(node: NodeCard, card: ModelCard, speed: NodeSpeed) -> tuple[float, float]:
-    """Time to convert and upload missed experts, as (seconds per byte, seconds per stack of experts).
+    """Time to convert and upload experts after a cache miss, as (seconds per byte, seconds per batch of experts).
 
-    Both are 0 if the experts are read from disk directly into their slots.
+    Both are 0 if the experts are read from disk directly into the cache.
     """
     converts = card.weight_kind in BLOCK_KINDS and not node.arithmetic.has_kernels
     if node.is_cpu:
@@ -139,7 +139,7 @@ def _filling_seconds(node: NodeCard, card: ModelCard, speed: NodeSpeed) -> tuple
 
 
 def mlx_runs(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[DeviceRun, ...]:
-    """Build `StageSpeed.runs` for an MLX seat. The result is empty unless the seat has experts on disk."""
+    """The speeds of an MLX seat's layers and on-disk experts (`StageSpeed.runs`). Empty if none are on disk."""
     experts = cached_expert_speed(node, card, seat.offload.expert_slots)
     return (DeviceRun(seat.start, seat.end, node_rates(node, card).layers, experts),) if experts else ()
 

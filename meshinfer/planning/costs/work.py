@@ -13,7 +13,7 @@ from meshinfer.topology.activation_encoding import ActivationEncoding, encoded_b
 from meshinfer.topology.arithmetic import Arithmetic
 
 ASSUMED_WEIGHTS_PER_PACKED_BYTE = 2
-"""Used to estimate FLOPs where a card has none: 4 bits per weight, the usual quantisation."""
+"""Weights per quantised byte, for estimating FLOPs if a model card lacks them. This assumes the usual 4 bits."""
 _LARGEST_CONVOLUTION_STATE = 2**15
 """A recurrent state of up to this many elements is taken to be a convolution's.
 
@@ -22,12 +22,12 @@ The threshold lies between LFM2's convolution state (4,096) and the delta-rule s
 
 
 def model_work(card: ModelCard, arithmetic: Arithmetic, activations: ActivationEncoding = "exact") -> ModelWork:
-    """The work of `card` on one kind of engine. Equal layers share one object."""
+    """Convert a model card to the cost model's bytes and FLOPs for one engine type. Equal layers share one object."""
     element = card.element_bytes(arithmetic)
     kv_element = card.kv_element_bytes(arithmetic)
     distinct = dict.fromkeys(card.layers)
-    # Assume that every layer's graph can be captured. Cards do not show the rarer exceptions, such as latent attention,
-    # but calibration with real steps corrects for them.
+    # Assume that a CPU can capture and replay every layer's compute graph. Model cards do not show the rare exceptions,
+    # such as latent attention, but calibration with real steps corrects for them.
     layers = {layer: layer_work(layer, arithmetic, element, True, kv_element) for layer in distinct}
     lm_head = card.embedding if card.tied_embeddings else card.head
     row = card.embedding_row.resident(arithmetic)
@@ -54,7 +54,7 @@ def layer_work(
     A KV cache element takes `kv_element_bytes`, or `element_bytes` if that is 0.
     """
     weights, expert = layer.weights.resident(arithmetic), layer.expert.resident(arithmetic)
-    # Treat the layer as dense if its experts exceed its total size, as an invalid card from another node may claim.
+    # Another node may send an invalid model card. Treat the layer as dense if its experts exceed its total size.
     experts = layer.experts if expert and layer.experts * expert <= weights else 0
     attended = layer.kv_elements_per_token + layer.shared_kv_elements_per_token
     return LayerWork(
@@ -86,7 +86,7 @@ def _cache_read_factor(arithmetic: Arithmetic, element_bytes: int, stored_bytes:
 
 
 def recurrence_of(layer: LayerCard) -> str:
-    """The layer's kind of recurrence, inferred from its state size if a stored card omits it."""
+    """The layer's kind of recurrence, inferred from its state size if an older model card omits it."""
     if layer.recurrence or not layer.state_elements:
         return layer.recurrence
     return "conv" if layer.state_elements <= _LARGEST_CONVOLUTION_STATE else "delta"

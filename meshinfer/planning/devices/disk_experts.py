@@ -31,7 +31,7 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import LLAMA_ENGINE, NO_OFFLOAD, Offload, Placement, Seat
 
 _CHUNK_SHARE = 1 / 4
-"""The share of the memory left after snapshots that may go to larger prefill chunks.
+"""With experts on disk, the share of a node's spare memory that may go to larger prefill chunks.
 
 Raising it speeds up prefill and slows decode.
 """
@@ -40,14 +40,14 @@ _UNUSED_SHARE = 1 / 20
 
 
 def slot_counts(card: ModelCard) -> range:
-    """The numbers of expert slots that an MLX seat may have."""
+    """The valid numbers of experts per layer that an MLX seat may cache while the others stay on disk."""
     if not reads_experts_from_disk(card):
         return range(0)
     return range(max(each.experts_per_token for each in card.layers), max(each.experts for each in card.layers))
 
 
 def lacking_memory(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], chunk_tokens: int) -> set[NodeId]:
-    """The nodes that cannot hold their seats."""
+    """The nodes that have too little free memory for their seats in `placement`."""
     return {seat.node_id for seat in memory_in_turn(card, placement, nodes, chunk_tokens) if seat.shortfall_bytes}
 
 
@@ -107,7 +107,7 @@ def with_experts_on_disk(
 
 
 def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens: int, slots: range) -> Placement:
-    """Give the node's free memory to the experts of its seats. llama.cpp's seats come first: they may use a GPU."""
+    """Fill the node's free memory with its seats' experts. llama.cpp seats are served first, as they may use a GPU."""
     own = [seat for seat in placement.seats if seat.node_id == node.node_id]
     plain = without_mtp(with_vision(card, wanted=placement.vision))
     pool = placement.context_tokens, placement.concurrency, placement.chunk_tokens or usual_tokens, placement.kv_format

@@ -1,8 +1,8 @@
-"""Chooses between the previews of searches with different engines (`engines.combinations`). Pure.
+"""Chooses between the planner's results for different engines (`engines.combinations`). Pure.
 
-MLX alone is the default. Another preview replaces it if MLX has no plan, or if measurements show a clear gain.
-Measurement noise and assumed speeds therefore do not change the engine. Assumed speeds are enough in only two cases: a
-node has a discrete GPU that MLX cannot use, or its MLX lacks the CPU kernels.
+MLX alone is the default. Another engine is chosen if MLX has no plan, or if measurements show a clear gain. Measurement
+noise and assumed speeds therefore do not change the engine. Assumed speeds are enough in only two cases: a node has a
+discrete GPU that MLX cannot use, or its MLX lacks the CPU kernels.
 
 Only llama.cpp runs the MTP head of a GGUF file. A plan with that head is preferred unless it is clearly slower or needs
 another node.
@@ -37,7 +37,7 @@ def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
     found = [each for each in previews if each.plans]
     if len(previews) == 1:
         return previews[0]
-    if not found:  # No plans: prefer a "memory" or "layers" refusal, then "cut". The last search wins ties.
+    if not found:  # No engine has a plan, so report the most informative refusal. The last search wins ties.
         return max(reversed(previews), key=lambda each: _refusal_rank(each.refusals[0].constraint))
     chosen = found[0]
     for each in found[1:]:
@@ -53,7 +53,7 @@ def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
         for each in others.values()
         if all(each.placement != listed.placement for listed in chosen.plans)
     ]
-    # Do not report a node's missing engine if a later search considered another engine.
+    # Report that a node lacks an engine only from the last search, because later searches allow other engines.
     refusals = tuple(each for each in chosen.refusals if each.constraint != "engine" or chosen is previews[-1])
     # The MLX-only search underrates a node that lacks the CPU kernels but has llama.cpp. Omit that search's reason for
     # leaving such a node out.
@@ -91,7 +91,7 @@ def _are_measured(topology: Topology, *plans: Plan) -> bool:
 
 
 def is_measured(topology: Topology, placement: Placement) -> bool:
-    """Whether the node of every seat has measured its engine, on all devices that run its layers."""
+    """Whether every seat's node has measured its engine's speed, on all devices that run the seat's layers."""
     for seat in placement.seats:
         node = topology.by_id[seat.node_id]
         if placement.engine_of(seat) != LLAMA_ENGINE:

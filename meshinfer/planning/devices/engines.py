@@ -15,7 +15,7 @@ MLX_ALONE: Engines = (DEFAULT_ENGINE,)
 LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
 BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
 IDEFICS_TYPES = ("idefics3", "smolvlm")
-"""Model types that mlx-lm lacks, and whose language model runs as its Llama (`engine.mlx.loading.idefics`)."""
+"""Model types that mlx-lm lacks, but whose language model runs with its Llama code (`engine.mlx.loading.idefics`)."""
 
 
 def engines_of(card: ModelCard) -> Engines:
@@ -34,7 +34,7 @@ def offers(node: NodeCard, engine: str) -> bool:
 
 
 def lacking_llama(nodes: Sequence[NodeCard], engines: Engines) -> list[NodeId]:
-    """The nodes on which installing llama.cpp would add one of `engines`."""
+    """The nodes that have not installed llama.cpp. Empty if `engines` is only MLX."""
     return [node.node_id for node in nodes if engines != MLX_ALONE and LLAMA_ENGINE not in node.extras]
 
 

@@ -44,7 +44,7 @@ class Offloads:
         self._free[MAIN_POOL] -= node.runner_overhead_bytes
 
     def fitting(self, start: int, end: int) -> Iterator[Offload]:
-        """Yield the offloads that fit, from all GPUs down to none. The disk is used only if nothing else fits."""
+        """Yield the device assignments that fit, from all GPUs down to none. The disk is only a last resort."""
         found: set[Offload] = set()
         for uses_disk in (False, True) if self._allows_disk else (False,):
             for count in range(len(self._gpus), -1, -1):
@@ -59,14 +59,14 @@ class Offloads:
         return any(True for _ in self.fitting(start, end))
 
     def fullest(self, start: int, end: int) -> Offload:
-        """The offload that needs the least RAM, whether or not it fits."""
+        """The assignment of layers to devices that needs the least RAM, whether or not it fits."""
         offload, _ = self._filled(start, end, self._gpus, uses_disk=self._allows_disk)
         if self._ram is None and self._gpus and offload.gpu_layers < end - start:
             return Offload((DeviceLayers(self._gpus[0].device_id, end - start),))
         return offload
 
     def _filled(self, start: int, end: int, gpus: Sequence[Device], *, uses_disk: bool) -> tuple[Offload, bool]:
-        """Return the offload that fills these GPUs, and whether the seat then fits into the node's memory."""
+        """Put as many layers as possible on `gpus`. Return that assignment, and whether the seat then fits."""
         needs, layers, ram = self._needs, end - start, self._ram
         free = dict(self._free)
         anyway = needs.in_ram_anyway(start, end).total

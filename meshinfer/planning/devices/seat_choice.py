@@ -40,12 +40,12 @@ from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, NO_OFFLOAD, Offload
 
 SAME_LEVEL = 1.03
-"""Costs per block within this factor count as equal."""
+"""A node gets only one set of cost tables if its time per layer rises by less than this factor as memory fills."""
 
 
 @dataclass(frozen=True, slots=True)
 class SeatChoice:
-    """How a node runs a range of blocks."""
+    """The engine and devices with which a node would run a range of layers, and the resulting cost."""
 
     engine: str
     offload: Offload
@@ -95,13 +95,13 @@ class NodeEngines:
     # --- one range ------------------------------------------------------------------------------
 
     def choice(self, start: int, end: int) -> SeatChoice | None:
-        """Return the engine and offload for blocks `[start, end)`, or None if they do not fit."""
+        """Choose the engine and devices for the layer blocks `[start, end)`. Return None if they do not fit."""
         if (start, end) not in self._choices:
             self._choices[start, end] = self._choose(start, end)
         return self._choices[start, end]
 
     def engine_and_offload(self, start: int, end: int) -> tuple[str, Offload]:
-        """The engine and offload chosen for these blocks, or the pair with the smallest shortfall if none fits."""
+        """The engine and devices for these layer blocks. If nothing fits, the choice that lacks the least memory."""
         if chosen := self.choice(start, end):
             return chosen.engine, chosen.offload
         first, last = self._bounds[start], self._bounds[end]
@@ -161,7 +161,7 @@ class NodeEngines:
 
     @cached_property
     def _latest(self) -> tuple[int, ...]:
-        """For each start position, the furthest end that fits with either engine (see `StageHost.latest`)."""
+        """For each first layer block, the end of the longest range that fits on the node with either engine."""
         bounds, last = self._bounds, len(self._bounds) - 1
         ends: list[int] = []
         end = 0
@@ -186,9 +186,9 @@ class NodeEngines:
         return NodeCapacity(sums, self._node.runner_overhead_bytes, self._offloads.free_bytes, reach)
 
     def hosts(self, halvings: int) -> tuple[StageHost, ...]:
-        """Represent the node as up to 2 ** `halvings` + 1 alternative hosts for the search, largest last.
+        """Model the node for the search as up to 2 ** `halvings` + 1 alternative cost tables, largest last.
 
-        Each host holds more blocks than the one before, at a higher cost per block because faster memory is full.
+        Each holds more layers than the one before, at a higher cost per layer because faster memory is full.
         """
         latest = self._latest
         start = max(range(len(latest)), key=lambda position: latest[position] - position)
@@ -211,7 +211,7 @@ class NodeEngines:
         )
 
     def _level(self, start: int, end: int, otherwise: StageHost) -> StageHost:
-        """A host whose costs are scaled so that blocks `[start, end)` match the exact cost from `choice`."""
+        """Cost tables that are scaled so that the layer blocks `[start, end)` have their exact cost from `choice`."""
         if (chosen := self.choice(start, end)) is None:
             return otherwise
         if chosen.engine == DEFAULT_ENGINE:
@@ -234,10 +234,10 @@ def _scaled(sums: Sequence[int], start: int, end: int, more: int) -> tuple[int, 
 
 
 def _level_sizes(cost: Callable[[int], float], most: int, halvings: int) -> list[int]:
-    """Choose the sizes, in blocks, of a node's capacity levels below the largest size `most`.
+    """Choose the numbers of layer blocks, below the maximum `most`, at which a node gets separate cost tables.
 
-    The `cost` per block rises with the size. A level ends where that cost crosses one of 2 ** `halvings` geometrically
-    spaced thresholds.
+    The `cost` per block rises with the size. A size is chosen wherever that cost crosses one of 2 ** `halvings`
+    geometrically spaced thresholds.
     """
     steps = [cost(1) * SAME_LEVEL, cost(most)]
     if steps[0] >= steps[1]:

@@ -37,14 +37,14 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 LEAST_TOKENS_PER_SECOND = 1.0
-"""Minimum decode speed of a disk failover, for a short conversation.
+"""Minimum decode speed, in a short conversation, for a failover that reads experts from disk.
 
 Below this, a response of 600 tokens takes longer than the default wait for the lost node.
 """
 LONGEST_RECOMPUTE_SECONDS = 120.0
-"""Longest acceptable time to recompute a conversation after an in-memory repair.
+"""Longest acceptable time to prefill a conversation again after a failover that keeps all weights in memory.
 
-It applies if that repair cannot reuse the stored KV blocks. Beyond this time, a disk repair is preferred.
+It applies if that failover cannot reuse the stored KV cache. Beyond this time, experts are read from disk instead.
 """
 WAIT_SECONDS = 30.0, 120.0
 """Minimum and maximum wait for an unresponsive node. The minimum covers a change of Wi-Fi network."""
@@ -53,7 +53,7 @@ _MOST_TAKERS = 4
 
 
 def silent_wait_seconds(pause_seconds: float) -> float:
-    """How long responses wait for an unresponsive node before a disk failover that takes `pause_seconds`.
+    """How long to wait for an unresponsive node before a failover to experts on disk, which takes `pause_seconds`.
 
     The pause counts twice, because switching back takes as long again.
     """
@@ -67,13 +67,13 @@ class DiskOutcome:
 
     plan: Plan | None = None
     why_not: str = ""
-    """Why there is no disk repair, as a clause for messages to users."""
+    """Why the model cannot continue with experts on disk, as a clause for messages to users."""
     reason: Literal["", "fits_memory", "unsupported", "no_room", "too_slow"] = ""
     """A machine-readable code for `why_not`."""
 
 
 FITS_MEMORY = DiskOutcome(why_not="it fits into memory", reason="fits_memory")
-"""The outcome when an in-memory repair is possible, and is preferred to a disk repair."""
+"""The outcome when the model fits into the remaining nodes' memory, so that no experts need to stay on disk."""
 DENSE = "it is a dense model"
 NO_FILES = "no other laptop has the files of those layers"
 
@@ -84,7 +84,7 @@ class DiskRepair:
 
     old: Placement
     card: ModelCard
-    """The model without its draft model, because a speculative step would read the experts of every draft token."""
+    """The model card. It has no draft model, because a speculative step would read the experts of every draft token."""
     left: Topology
     """The remaining nodes, with the memory of `old` free."""
     chunk_tokens: int
@@ -93,7 +93,7 @@ class DiskRepair:
     """Nodes whose runners keep failing."""
 
     def outcome(self, tokens: int) -> DiskOutcome:
-        """Plan the repair for a conversation of `tokens`, with the largest KV pool that is not clearly slower."""
+        """Plan the failover for `tokens` of context, with the largest KV pool that does not clearly slow decode."""
         seats, fastest = self._fastest(tokens)
         if (least := fastest.plan) is None:
             return fastest
@@ -103,11 +103,11 @@ class DiskRepair:
         )
 
     def why_not(self, tokens: int, only_on: NodeId | None = None) -> str:
-        """Explain in a clause why no disk repair can serve a conversation of `tokens`. Empty if one can."""
+        """Explain in a clause why a conversation of `tokens` cannot continue with experts on disk. Empty if it can."""
         return self._fastest(tokens, only_on)[1].why_not
 
     def longest_tokens(self) -> int:
-        """The length of the longest conversation that a disk repair can serve, or 0 if no repair is possible."""
+        """The longest conversation that can continue with experts on disk, or 0 if that failover is impossible."""
         limit = context_limit(self.card)
         if not self.why_not(limit):
             return limit
@@ -128,14 +128,14 @@ class DiskRepair:
         )
 
     def beats_memory(self, plan: Plan, tokens: int) -> bool:
-        """Whether the disk `plan` is preferable to an in-memory repair with another KV format or engine."""
+        """Whether `plan`, with experts on disk, beats fitting into memory by changing the KV format or engine."""
         if not self.fits_memory(tokens, keeps_blocks=False):
             return True
         seconds = prefill_seconds(as_if_resident(plan.placement), self.left, self.card, 0, tokens, self.chunk_tokens)
         return seconds > LONGEST_RECOMPUTE_SECONDS
 
     def _fastest(self, tokens: int, only_on: NodeId | None = None) -> tuple[list[Seat], DiskOutcome]:
-        """The seats of the fastest disk repair, and its plan with the smallest KV pool that holds `tokens`."""
+        """Find the fastest seats with experts on disk, and plan them with the smallest KV pool that holds `tokens`."""
         if why := self.obstacle:
             return [], DiskOutcome(why_not=why, reason="unsupported")
         best: tuple[list[Seat], Plan] | None = None
@@ -157,7 +157,7 @@ class DiskRepair:
 
     @property
     def obstacle(self) -> str:
-        """Why a disk repair is impossible at any conversation length. Empty if nothing rules it out."""
+        """Why a failover to experts on disk is impossible at any conversation length. Empty if nothing rules it out."""
         if not any(layer.experts for layer in self.card.layers):
             return DENSE
         if not self._able:
@@ -198,7 +198,7 @@ class DiskRepair:
         return pool_sizes(Workload(home.context_tokens, home.concurrency), tokens, context_limit(self.card))
 
     def _seats(self, taker: NodeCard) -> list[Seat]:
-        """The seats after `taker` gets the lost layers, merged with its adjacent seats. New seats have no offload."""
+        """The seats after `taker` merges the lost layers with its adjacent seats. New seats have no devices yet."""
         old, lost, engines = self.old, self._lost, engines_on(taker, self.card)
 
         def place(seat: Seat) -> tuple[NodeId, str]:

@@ -37,13 +37,13 @@ from meshinfer.topology.placement import Placement, Seat
 DETECT_SECONDS = 0.5
 """Time from an agent's exit until the next epoch's channels are open. A suspended machine is noticed 1.5 s later."""
 START_SECONDS = 0.5
-"""Time for a spare runner to build its layers and warm up, excluding the time to read the weights."""
+"""Time for a prestarted runner process to build its layers and warm up, excluding the time to read the weights."""
 UNSTORED_TOKENS = 64
 """Mean number of tokens in a session's unfinished KV block, which is not stored and must be recomputed."""
 FURTHER_NODES = 4
-"""Number of repair candidates besides the placement's nodes and backups, chosen by most free memory.
+"""Number of nodes, besides the placement's own and their backups, that a predicted failover considers.
 
-Raising it slows `status`.
+Those with the most free memory are chosen. Raising the number slows `meshinfer status`.
 """
 
 
@@ -71,7 +71,7 @@ def failovers(
 def failover_without(
     placed: PlacedModel, topology: Topology, lost: Collection[NodeId], chunk_tokens: int, *, are_lost: bool = False
 ) -> Failover:
-    """Predict the in-memory failover after the `lost` nodes fail together.
+    """Predict a failover that keeps all weights in memory, after the `lost` nodes fail together.
 
     `topology` must still contain these nodes, even if they have already failed (`are_lost`).
     """
@@ -114,7 +114,7 @@ def repair_from_disk(
     images: bool = False,
     unfit: Collection[NodeId] = (),
 ) -> DiskOutcome:
-    """Plan a disk repair for a conversation of `tokens`, evicting other models only if that is clearly faster."""
+    """Plan a failover to experts on disk for `tokens` of context. Evict other models only if that is clearly faster."""
     evicting = replace(placed.disk_repair(topology, lost, chunk_tokens), images=images, unfit=unfit)
     if evicting.fits_memory(tokens, keeps_blocks=True):
         return FITS_MEMORY
@@ -132,7 +132,7 @@ def repair_from_disk(
 
 
 def disk_pause(placed: PlacedModel, plan: Plan, topology: Topology, lost: Collection[NodeId], tokens: int) -> float:
-    """The predicted pause of a disk repair with `plan`, for nodes that are already lost."""
+    """The predicted pause for switching to `plan`, which reads experts from disk, once the `lost` nodes are gone."""
     failover = _unrepaired(placed, topology, lost, are_lost=True)
     failover = replace(failover, tokens=min(failover.tokens, tokens))
     return _predicted(failover, placed, plan.placement, topology, placed.remaining(topology, lost)).pause_seconds or 0.0
@@ -210,7 +210,7 @@ def _without(
     topology: Topology,
     chunk_tokens: int,
 ) -> Topology:
-    """The topology for an in-memory repair: without the `lost` nodes, and with `evicted` instances freed."""
+    """The topology after the `lost` nodes fail, with the memory of this instance and the `evicted` ones free."""
     evictable = tuple(each for each in placed.evictable if each[0] in evicted)
     left = replace(placed, evictable=evictable).remaining(topology, lost)
     return with_warm_seats(placed.placement, (), left, placed.card, chunk_tokens)

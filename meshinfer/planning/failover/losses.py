@@ -39,7 +39,7 @@ class PlacedModel:
 
     @property
     def last_resort(self) -> tuple[Workload, Constraints]:
-        """The least demanding workload and constraints for placing the model: one short session, with all last resorts."""
+        """The least demanding way to place the model: one short session, with every permitted way to save memory."""
         old = self.placement
         context_tokens = old.context_tokens if old.embedder else min(old.context_tokens, CONTEXT_STEP)
         disk_experts = "last" if old.allows_disk_experts else ""
@@ -49,7 +49,7 @@ class PlacedModel:
     def remaining(self, topology: Topology, lost: Collection[NodeId]) -> Topology:
         """The topology without the `lost` nodes, with the memory of this instance and of `evictable` freed.
 
-        The nodes of a machine's further GPUs are lost together with its main node.
+        Nodes that represent a machine's additional GPUs are lost together with its main node.
         """
         freed = [self.instance_id or "", *(other for other, _ in self.evictable)]
         cards = (
@@ -60,7 +60,7 @@ class PlacedModel:
         return Topology.of(cards, topology.links)
 
     def disk_repair(self, topology: Topology, lost: Collection[NodeId], chunk_tokens: int) -> DiskRepair:
-        """Set up the search for a disk repair without the `lost` nodes."""
+        """Set up the search for a failover in which a remaining node reads the `lost` nodes' experts from disk."""
         return DiskRepair(self.placement, replace(self.card, draft=None), self.remaining(topology, lost), chunk_tokens)
 
 
@@ -79,7 +79,7 @@ def losses(
         prefill_chunk_tokens: as in the nodes' settings.
     """
     copies = only_copies(topology, {card.model_id: card for card in (*cards, *(each.card for each in placed))})
-    # An embedder with several instances survives the loss of any one of them.
+    # An embedding model with several instances survives the loss of any one of them.
     counts = Counter(each.card.model_id for each in placed)
     placed = tuple(each for each in placed if not each.card.embedder or counts[each.card.model_id] == 1)
     found: list[NodeLoss] = []

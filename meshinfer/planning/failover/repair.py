@@ -63,7 +63,7 @@ seats are lost, a new plan is better.
 MAX_SEAT_SETS = 64
 """Maximum number of sets of seats to try replacing.
 
-Either end of a broken hop can be replaced, so 64 sets cover six broken hops.
+Either end of a broken connection can be replaced, so 64 sets cover six broken connections.
 """
 Hop = tuple[NodeId, NodeId]
 """A (source, target) pair of nodes. The source opens the channel to the target."""
@@ -79,8 +79,8 @@ def repairs(
 ) -> tuple[Plan, ...]:
     """Placements like `old` with the `lost` seats (indices) on live nodes, best first.
 
-    The memory of the warm seats must be free in `topology`, since the next epoch takes it over. The result is empty if
-    no live node can take a lost seat. If no seat is warm, only backups are considered.
+    The memory of the surviving seats must be free in `topology`, since the next epoch takes it over. The result is
+    empty if no live node can take a lost seat. If no seat survives, only the seats' backups are considered.
     """
     broken, chunk_tokens = broken_hops(old, topology), prefill_chunk_tokens
     found: list[tuple[tuple[object, ...], Plan]] = []
@@ -153,7 +153,7 @@ def with_warm_seats(
 def taken_over(
     old: Placement, index: int, node: NodeId, topology: Topology, card: ModelCard, chunk_tokens: int
 ) -> Plan | None:
-    """The repair in which `node` takes one seat; None if it cannot. The memory of `old` must be free in `topology`."""
+    """Plan `old` with seat `index` moved to `node`, or return None. The memory of `old` must be free in `topology`."""
     targets = [(_Move.of(old, index, topology), node)]
     return _first_valid(_moved(old, targets, topology, card, chunk_tokens), (), topology, card, chunk_tokens)
 
@@ -224,10 +224,10 @@ def _moved(
 
 
 def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chunk_tokens: int) -> Placement | None:
-    """Give the lost seat's layers to a neighbour, preferably its backup, and shift the cuts until they fit.
+    """Give the lost seat's layers to a neighbour, preferably its backup, and shift layers until all stages fit.
 
-    The order of the nodes stays, so most layers stay where their blocks are. None if there are no replicas, or too
-    little memory.
+    The node order is kept, so most layers stay with their stored KV cache. Returns None if the lost seat's KV cache has
+    no replica, or memory is too small.
     """
     seats = [seat for index, seat in enumerate(old.seats) if index != lost.index]
     nodes = {seat.node_id for seat in seats}
@@ -243,7 +243,7 @@ def _recut(old: Placement, lost: _Move, topology: Topology, card: ModelCard, chu
 def with_fitted_cuts(
     pipeline: Placement, cuts: Sequence[int], topology: Topology, card: ModelCard, chunk_tokens: int
 ) -> Placement | None:
-    """Split `pipeline` at `cuts`, shifting them only as far as memory requires. None if a cut is illegal.
+    """Split `pipeline` at the layers `cuts`, shifted only as memory requires. None if it cannot be split there.
 
     The first seat receives the layers that fit nowhere else, so the caller must validate the result. Seats keep their
     order and engine. A seat also keeps its devices if its layers are unchanged and still fit. A seat that ends up
@@ -265,7 +265,7 @@ def with_fitted_cuts(
         return with_engines(replace(pipeline, seats=(seat,)), [0], topology, card, chunk_tokens, [0])[0]
 
     def shrink(index: int, edge: int, step: int) -> None:
-        """Move one of a seat's two cuts inwards until the seat fits."""
+        """Give layers at one end of a seat's range to its neighbour, until the seat fits."""
         while cuts[index] < cuts[index + 1] and not fits(seat_at(index)):
             cuts[edge] = bounds[bounds.index(cuts[edge]) + step]
 
@@ -331,7 +331,7 @@ def with_engines(
 
 
 def broken_hops(old: Placement, topology: Topology) -> frozenset[Hop]:
-    """Hops of `old` that cannot be used between live nodes.
+    """The (source, target) connections that `old` needs, and that are down although both nodes are alive.
 
     If two nodes have lost their link, both directions are broken. If a node cannot reach another node's runners, only
     that direction is broken.
@@ -347,7 +347,7 @@ def uses_any(placement: Placement, broken: Collection[Hop]) -> bool:
 
 
 def _replaced_seats(old: Placement, lost: Collection[int], broken: Collection[Hop]) -> Iterator[tuple[int, ...]]:
-    """Sets of seats to replace: the lost ones, and either of the two seats at each broken hop."""
+    """Yield the sets of seats to replace: the lost seats, plus one of the two ends of each broken connection."""
     channels = dict.fromkeys((channel.source, channel.target) for channel in seat_channels(old))
     at_broken_hops = [ends for ends in channels if tuple(old.seats[end].node_id for end in ends) in broken]
     undecided = [pair for pair in at_broken_hops if not {*pair} & {*lost}]

@@ -40,13 +40,13 @@ from meshinfer.topology.kv_format import KvFormat
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 
 _FREE_DISK_SHARE = 0.1
-"""The share of a disk that must stay free after copying layers for a disk repair."""
+"""The share of a disk that must stay free after copying layers in advance for a failover to experts on disk."""
 
 
 def replica_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeId | None:
     """Return the node that keeps a replica of a seat's KV blocks, or None.
 
-    That node is the seat's backup, provided that it has a block store. `cards` must cover all live nodes.
+    That node is the seat's backup, provided that it stores KV caches on disk. `cards` must cover all live nodes.
     """
     backup = None if placement.embedder else backup_node(placement, seat_index, cards)
     if backup is None or not backup.stores_cache:
@@ -63,7 +63,7 @@ def can_repair(
     absent: Sequence[NodeCard],
     chunk_tokens: int,
 ) -> bool:
-    """Whether the model could run without the seat's machine, in memory or from the backup's disk.
+    """Whether the model could run without the seat's machine, in memory or with experts on a backup node's disk.
 
     The memory of other models counts as free.
     """
@@ -85,8 +85,8 @@ def _fits_memory(
     absent: Sequence[NodeCard],
     chunk_tokens: int,
 ) -> bool:
-    """Whether the model fits into the other machines' memory if the seat's is lost, with every fallback allowed."""
-    if placement.embedder:  # An embedder is never split, so only a node with enough memory becomes its backup.
+    """Whether the other machines' memory could hold the model without the seat's machine, using every fallback."""
+    if placement.embedder:  # An embedding model is never split, so any backup node already has the memory for it.
         return True
     staying = (each for each in live if not each.takes_nothing)
     nodes = _remaining(seat, card, [*{each.node_id: each for each in (*absent, *staying)}.values()])
@@ -109,13 +109,13 @@ def _runs_from_disk(
 
 
 def _copies(node: NodeCard, placement: Placement, seat: Seat, card: ModelCard, live: Sequence[NodeCard]) -> bool:
-    """Whether the node should store the seat's layers for a repair from its disk."""
+    """Whether the node should store the seat's layers, to read their experts from disk after a failover."""
     if any(part.is_share for each in live for part in each.parts if part.digest == card.digest):
         return False  # a user who pulled the model with `--spread` wants no node to store all of it
     gaps = missing_ranges(stored_layers(node, card), seat.start, seat.end)
     missing = [layer for start, end in gaps for layer in card.layers[start:end]]
     if not missing and not any(_is_origin(each, placement) for each in live):
-        return True  # After a restart no origin is known until the next request, so keep the files.
+        return True  # After a restart it is not yet known which nodes get requests, so keep the files.
     need_bytes = _file_bytes(placement, seat, live) * len(missing) // seat.layers
     need_bytes += sum(layer.mapped_bytes for layer in missing) + _FREE_DISK_SHARE * node.disk_total_bytes
     has_disk = not missing or node.disk_free_bytes is None or node.disk_free_bytes >= need_bytes
@@ -134,7 +134,7 @@ def spare_layers(
     absent: Sequence[NodeCard],
     chunk_tokens: int,
 ) -> tuple[tuple[int, int], ...]:
-    """Return the layer ranges that this node should store for repairs, including those it already stores.
+    """Return the layer ranges that this node should store for failovers, including those it already stores.
 
     For a tensor group, the first rank's backup stores the unsharded layers, so the other ranks need no copies.
     """
@@ -158,7 +158,7 @@ def spare_layers(
 def _shares(
     placement: Placement, seat: Seat, card: ModelCard, backup: NodeCard, present: Sequence[NodeCard]
 ) -> Iterator[tuple[NodeId, tuple[int, int]]]:
-    """Divides a seat's layers: the backup gets as many as its memory holds, and the largest other nodes the rest."""
+    """Assign spare copies of a seat's layers: as many as fit in memory to its backup, the rest to the largest nodes."""
     others = (each for each in _remaining(seat, card, present) if each.node_id != backup.node_id)
     # Assign a last stage's layers from the end. If that stage is lost, the previous stage takes over the model's final
     # layers and hands earlier layers to other nodes.
@@ -185,7 +185,7 @@ def _remaining(seat: Seat, card: ModelCard, nodes: Sequence[NodeCard]) -> list[N
 
 
 def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]) -> NodeCard | None:
-    """The backup of a seat; None if no other machine could take it. The seat's own node may be lost already."""
+    """Choose the node that would take over a seat, or None if no other machine can. The seat may be lost already."""
     seat, by_id = placement.seats[seat_index], {card.node_id: card for card in cards}
     own, engine = by_id.get(seat.node_id), placement.engine_of(seat)
     machine = own.machine_id if own else seat.node_id
@@ -213,7 +213,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
         if not has_seat and not has_room:
             continue
         hops, is_before = distances.get(card.node_id, (0, False))
-        # With enough memory the layers move unchanged, so having the files matters more than being a neighbour.
+        # A node with enough memory takes the seat as it is, so having the files outranks being a pipeline neighbour.
         nearness = (not stores, hops) if has_room else (hops, not stores)
         # Break ties by hash, so that one idle node does not back up all seats.
         spread = digest_hex(f"{card.node_id} {seat_index}".encode())
@@ -226,7 +226,7 @@ def backup_node(placement: Placement, seat_index: int, cards: Iterable[NodeCard]
 
 
 def backup_report(card: NodeCard, placement: Placement, seat: Seat) -> BackupReport | None:
-    """The node's report as this seat's backup. It stays valid while the seat keeps its node and layers."""
+    """The node's announcement that it backs up `seat`, if any. It holds while the seat keeps its node and layers."""
     wanted = placement.model_id, seat.node_id, seat.start, seat.end
     reports = card.backups
     return next((r for r in reports if (r.model_id, r.seat.node_id, r.seat.start, r.seat.end) == wanted), None)
@@ -238,8 +238,8 @@ def announced_backups(placement: Placement, seat: Seat, cards: Iterable[NodeCard
 
 
 def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCard) -> bool:
-    """Whether `backup` could restore the KV blocks of the seat's node `own`: both need a block store."""
-    del placement, seat  # The seat is irrelevant: with either engine, blocks are portable between a CPU and a GPU.
+    """Whether `backup` could restore the KV cache of the seat's node `own`. Both must store KV caches on disk."""
+    del placement, seat  # Unused: with either engine, stored KV blocks are portable between a CPU and a GPU.
     return own.stores_cache and backup.stores_cache
 
 

@@ -1,4 +1,4 @@
-"""Restore or compute: how long it takes to bring a KV cache to a seat, by transferring its blocks or by prefill. Pure."""
+"""Predicts whether a seat gets a KV cache sooner by transferring stored blocks or by prefilling again. Pure."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def prefill_seconds(
 
 
 def link_load(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> float:
-    """The share of prefill time spent sending activations if all hops share one medium. 1 means link-bound."""
+    """The share of prefill time spent sending activations, if all links share one medium. 1 means network-bound."""
     workload = Workload(chunk_tokens + 2, 1, prompt_tokens=chunk_tokens + 1)
     predicted = predict_placement(placement, topology, card, workload, chunk_tokens)
     sending = fsum(hop.chunk_seconds for hop in predicted.hops)
@@ -135,8 +135,8 @@ def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card:
 
 
 def _format(placement: Placement, seat: Seat) -> tuple[object, ...]:
-    """The seat's properties that determine its `prefix_cache.blocks.CacheKind`.
+    """The properties that must be equal for two seats to exchange KV blocks (`prefix_cache.blocks.CacheKind`).
 
-    The device does not affect the kind.
+    The device is not among them.
     """
     return placement.engine_of(seat), placement.kv_format, seat.ranks

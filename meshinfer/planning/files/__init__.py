@@ -1,1 +1,1 @@
-"""Model files: which nodes have which layers, and what to download in which form. Start with `downloads.py`."""
+"""Model files: which nodes have which layers, and which format to download. Start with `downloads.py`."""

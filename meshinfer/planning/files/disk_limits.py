@@ -38,7 +38,7 @@ def has_full_disk(node: NodeCard, card: ModelCard) -> bool:
 
 
 def disk_reach(node: NodeCard, card: ModelCard, bounds: Sequence[int], rank: int = 0, ranks: int = 1) -> Sequence[int]:
-    """For each start position in `bounds`, the furthest end whose layers fit on the node's disk."""
+    """For each first layer in `bounds`, the index at which the longest range that fits on the node's disk ends."""
     last = len(bounds) - 1
     if not has_small_disk(node, card):
         return (last,) * len(bounds)
@@ -72,7 +72,7 @@ def _missing_bytes(node: NodeCard, card: ModelCard, seat: Seat) -> int:
 
 
 def _taken(node: NodeCard, card: ModelCard, like: Seat) -> Iterator[tuple[int, int]]:
-    """The layer ranges that the node runs or fetches. Their files take disk space before its card lists them."""
+    """The layer ranges that the node runs or is fetching. Their files take disk space before they are announced."""
     working = {report.placement_id for report in node.seats if report.state not in {"leased", "failed"}}
     for placement in node.placements:
         if placement.model_digest == card.digest and placement.placement_id in working:

@@ -1,6 +1,7 @@
 """What has to be downloaded before a placement can run.
 
-One node pulls a model from the hub, whole. The others fetch what their layers need from it, over the mesh's links.
+One node downloads the whole model from Hugging Face. The others fetch their layers' files from that node, over the
+mesh's links.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class HubDownload:
-    """A download from the hub that is needed because no node has the model."""
+    """A download from Hugging Face that is needed because no node has the model."""
 
     address: Annotated[str, sized(1, 512)]
-    """Web address of the model's repository on the hub."""
+    """URL of the model's repository on Hugging Face or its mirror."""
     revision: Annotated[str, sized(1, 128)]
     file_bytes: Annotated[int, between(0, 2**53)]
     bytes_per_second: Annotated[float, finite(0)] = 0.0
-    """Speed of the last large download from the hub to the node that would pull the model. 0: not measured."""
+    """Speed of the last large Hugging Face download on the node that would pull the model. 0 if unmeasured."""
     is_offline: bool = False
-    """No node reaches the hub, so the size and the model's card are the catalogue's estimates."""
+    """Whether no node reaches Hugging Face. The size and the model card are then estimates from the catalogue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +90,7 @@ def fetches_in(
 
 
 def load_seconds(plan: Plan, topology: Topology) -> float:
-    """The time until all seats have fetched and read their layers, without a download from the hub."""
+    """The time until all seats have fetched their layers from peers and read them. Excludes any internet download."""
     fetching = {each.node_id for each in plan.fetches}
     # Fetch times add up, because the fetches share the sender's link or the Wi-Fi.
     fetch_seconds = sum(each.seconds for each in plan.fetches)

@@ -41,7 +41,7 @@ _GPU = "GPU"
 
 
 def idle(node: NodeCard) -> NodeCard:
-    """The node without its seats, its models, its counters and the load of other programs."""
+    """Return the node's card without its seats, stored models, counters and the load of other programs."""
     unloaded = replace(node, seats=(), placements=(), memory_promised_bytes=0)
     return replace(unloaded, models=(), parts=(), rank_parts=(), versions=()).substance
 
@@ -52,7 +52,7 @@ def can_install(node: NodeCard, extra: str) -> bool:
 
 
 def with_extra(node: NodeCard, extra: str) -> NodeCard:
-    """The node's card as if `extra` were installed. llama.cpp gets the CPU, MLX's GPU and any unused GPU."""
+    """The node's card as if the optional package `extra` were installed. For llama.cpp, its devices are guessed."""
     if not can_install(node, extra):
         return node
     node = replace(node, extras=(*node.extras, extra))
@@ -120,7 +120,7 @@ def _only(speed: NodeSpeed) -> tuple[KindSpeed, ...]:
 
 
 def _with_formats(speeds: Collection[KindSpeed], card: ModelCard, arithmetic: Arithmetic) -> tuple[KindSpeed, ...]:
-    """Give unmeasured weight formats the 4-bit speed, so that a missing measurement does not penalise a form."""
+    """Give unmeasured weight formats the 4-bit speed, so that a missing measurement does not count against them."""
     kinds = {engine_kind(kind, arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)}
     missing = sorted(kinds - {each.kind for each in speeds})
     return (*speeds, *(KindSpeed(kind, _four_bits(speeds)) for kind in missing))

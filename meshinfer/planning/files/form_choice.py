@@ -34,7 +34,7 @@ from meshinfer.topology.placement import LLAMA_ENGINE
 LEAST_CONTEXTS = TURN.context_tokens, CONTEXT_STEP
 """The context lengths that must fit beside a model's weights: the preferred length, then the minimum."""
 TOLERANCE = 1.1
-"""Predicted times within this factor count as equal, and the simpler candidate wins.
+"""When choosing which files to download, predicted times within this factor tie, and the simpler option wins.
 
 Raising it means fewer consent prompts and installations, at some cost in speed.
 """
@@ -44,12 +44,12 @@ WORTH_REMINDING = 1.5
 This advice is shown repeatedly, so the threshold is higher than for the single offer before a download.
 """
 MANY_TIMES = 3.0
-"""A speedup that is far beyond the prediction error, and justifies downloading a second form of a model."""
+"""A speedup that is far beyond the prediction error, and justifies downloading a model in a second format."""
 
 
 @dataclass(frozen=True, slots=True)
 class FormChoice:
-    """The chosen form of a model, with its alternatives. Pulling it may first need the user's consent."""
+    """The file format and quantisation chosen for a model's download, with alternatives. It may need user consent."""
 
     form: ModelForm
     why: str
@@ -57,21 +57,21 @@ class FormChoice:
     needs_llama: tuple[NodeId, ...] = ()
     """Nodes on which the installation of llama.cpp would make the model clearly faster, or make it fit."""
     fits: bool = True
-    """Whether the chosen form fits into the mesh's memory."""
+    """Whether the model fits into the mesh's memory with the chosen files."""
     other_fits: bool = True
-    """Whether another form can also run, in which case `fallback` is set."""
+    """Whether the model can also run in another format or quantisation, in which case `fallback` is set."""
     fallback: ModelForm | None = None
-    """The form to take if the hub refuses the chosen one. It needs no further consent."""
+    """The files to download if Hugging Face refuses the chosen ones. They need no further consent from the user."""
     best: Candidate | None = field(default=None, compare=False)
-    """The winning candidate, with `form`'s placement and speed. None if no form runs, even from disk."""
+    """The placement and predicted speed with the chosen files. None if the model cannot run, even from disk."""
     unasked: Candidate | None = field(default=None, compare=False)
-    """The best candidate that needs no consent."""
+    """The best option that needs no user consent: no installation, coarser quantisation or experts on disk."""
 
 
 def best_form(
     topology: Topology, forms: Sequence[ModelForm], at_hand: Collection[ModelId] = (), engine: str = ""
 ) -> FormChoice:
-    """The best of a model's `forms` for `topology`, as if no model were loaded.
+    """Choose which of a model's formats and quantisations (`forms`) to download, assuming an idle mesh.
 
     `at_hand` lists the forms that are at least partly downloaded to this machine. Such a form is chosen unless another
     is `MANY_TIMES` faster. If `engine` is set, only that engine is considered.
@@ -98,13 +98,13 @@ def best_form(
             needs_llama = best.installers if best.form.useful_extra == LLAMA_ENGINE else ()
             why = _why(mesh, best, rivals, at_hand)
             return FormChoice(best.form, why, needs_llama, best.fits_memory, bool(fallback), fallback, best, unasked)
-    # No form fits, but more nodes may join later. Return the form that would be fastest on the present nodes.
+    # No format fits, but more nodes may join later. Return the one that would be fastest on the present nodes.
     form = min(candidates(CONTEXT_STEP), key=lambda it: (it.installs, it.device_seconds)).form
     return FormChoice(form, "no form fits", fits=False, other_fits=False)
 
 
 def can_fit(topology: Topology, form: ModelForm, engine: str = "", tokens: int = LEAST_CONTEXTS[0]) -> bool:
-    """Whether the form fits into the mesh's memory with a context of `tokens`, if nodes may install an engine.
+    """Whether these model files fit into the mesh's memory with `tokens` of context, if nodes may install an engine.
 
     The check is fast, because it runs no placement search.
     """
@@ -113,7 +113,7 @@ def can_fit(topology: Topology, form: ModelForm, engine: str = "", tokens: int =
 
 
 def can_run(topology: Topology, form: ModelForm) -> bool:
-    """Whether the form can run at all, allowing an installation, experts on disk and the shortest context."""
+    """Whether these model files can run at all, allowing an installation, experts on disk and the shortest context."""
     return Candidate(form, _idle_mesh(topology), installs=True, least_tokens=CONTEXT_STEP, engine="").holds(
         CONTEXT_STEP
     )
@@ -153,14 +153,14 @@ def _preferred(candidates: Sequence[Candidate], at_hand: Collection[ModelId]) ->
 def _drawbacks(candidate: Candidate) -> tuple[int, ...]:
     """Tie-break key for equally fast candidates, with the most serious drawback first.
 
-    The MLX form is preferred because it has more features, such as adapters.
+    MLX files are preferred to GGUF because they support more features, such as adapters.
     """
     form = candidate.form
     return form.is_reduced, not candidate.fits_memory, -candidate.room, candidate.installs, form.name != MLX_FORM
 
 
 def _fallback(best: Candidate, rivals: Sequence[Candidate]) -> ModelForm | None:
-    """An alternative form that needs no consent beyond what `best` needs, or None."""
+    """Another format of the model that needs no user consent beyond what `best` needs, or None."""
     others = (
         each
         for each in rivals

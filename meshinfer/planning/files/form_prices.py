@@ -1,4 +1,4 @@
-"""Prices one way to run a form of a model: the predicted time of a coding agent's turn. Pure.
+"""Predicts the time of a coding agent's turn for one format and quantisation of a model, before its download. Pure.
 
 The planner places the model as a load would, with all its fallbacks. That takes up to half a second, so `least_seconds` first
 gives a lower bound that needs no search.
@@ -36,16 +36,16 @@ from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
 
 TURN = Workload(prompt_tokens=2000, output_tokens=300, cached_tokens=8000, has_chosen_sizes=True)
-"""The reference request for comparing forms: a coding agent's turn.
+"""The reference request for comparing a model's formats and quantisations: a coding agent's turn.
 
 On a Mac, its prefill and its decode take about equally long.
 """
 SHORT_TURN = replace(TURN, prompt_tokens=500, output_tokens=75)
-"""`TURN` scaled down to one prefill chunk. Several chunks would make the placement search ten times slower."""
+"""The reference request `TURN`, cut to one prefill chunk. Several would make the placement search ten times slower."""
 _ACCEPTANCE, _HEAD_STEP_SHARE = 0.7, 0.15
 """The assumed acceptance rate of an MTP head's first draft token, and the head's time as a share of a decode step."""
 _ROOMS = AGENT_TOKENS, AGENT_TOKENS // 4
-"""Context lengths by which forms are ranked for headroom: a coding agent's and a long chat's."""
+"""Context lengths by which a model's formats are ranked for KV headroom: a coding agent's and a long chat's."""
 _ALWAYS_PLANNED_NODES = 4
 _AMPLE = 1.6
 """Bytes of memory per byte of weights with which a model certainly fits, even if MLX converts its weights."""
@@ -105,7 +105,7 @@ def turn_seconds(placement: Placement, mesh: Topology, card: ModelCard) -> float
 
 
 class Candidate:
-    """One way to run a model's MLX or GGUF files: with or without installing an extra. Times are predicted on demand.
+    """One way to run a model's MLX or GGUF files, with or without installing an engine. Times are predicted lazily.
 
     Args:
         form: the model's files.
@@ -188,7 +188,7 @@ class Candidate:
 
     @cached_property
     def installers(self) -> tuple[NodeId, ...]:
-        """The nodes that must install the extra, either to run their seats or to fit the longer contexts."""
+        """The nodes that must install the optional package, to run their seats or to fit the longer contexts."""
         needed = self.seat_installers
         for node in self._mesh.nodes if self.installs else ():
             if node.node_id not in needed and can_install(self._topology.by_id[node.node_id], self.form.useful_extra):
@@ -207,7 +207,7 @@ class Candidate:
 
     @property
     def seat_installers(self) -> tuple[NodeId, ...]:
-        """The nodes that must install the extra to run their seats."""
+        """The nodes that must install the optional package, such as llama.cpp, to run their seats."""
         if not (self.installs and (placement := self.placement)):
             return ()
         seats = (seat for seat in placement.seats if self._card.extra or placement.engine_of(seat) == LLAMA_ENGINE)
@@ -251,7 +251,7 @@ class Candidate:
         return stages
 
     def _queries(self) -> Iterator[PlanQuery]:
-        """Yield the queries to try: the usual KV pool, then a single slot, then a single slot in 8 bits."""
+        """Yield the queries to try: the default KV pool, then one slot, then one slot with an 8-bit KV cache."""
         usual = replace(SHORT_TURN, context_tokens=self._least_tokens)
         card = self._card if self._may_group(self._mesh) else replace(self._card, tensor_degrees=())
         if not self.fits_memory:

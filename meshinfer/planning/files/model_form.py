@@ -29,7 +29,7 @@ The weights grow by `_CONVERTED_SHARE` when MLX converts them without the CPU ke
 
 
 def form_for(engine: str | None, experts_on_disk: bool = False) -> str:
-    """The form that suits a user who has chosen this engine. Empty if either form does.
+    """The file format, `mlx` or `gguf`, that suits the user's choice of engine. Empty if either does.
 
     Pass `experts_on_disk` only if MLX cannot read this model's experts from disk (`ChosenForm.suits_disk`).
     """
@@ -38,33 +38,33 @@ def form_for(engine: str | None, experts_on_disk: bool = False) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ModelForm:
-    """One form of a model, MLX or GGUF. Each form has its own model id, so an id never refers to both."""
+    """One downloadable set of a model's files, MLX or GGUF, in one quantisation. Each set has its own model id."""
 
     name: FormName
     model_id: ModelId
     size_bytes: int
-    """Approximate size of the form's files."""
+    """Approximate download size."""
     engines: tuple[str, ...]
     extra: str = ""
-    """The optional package (extra) that a node needs to run this form."""
+    """The optional package that a node needs to run these files. Empty if there is none."""
     active_weights: int = 0
     """Number of weights that one token uses in a mixture of experts. 0 means all weights."""
     splits: bool = True
     grows_on_mlx: bool = False
-    """Whether MLX converts this form's weights to a larger format when it runs without the CPU kernels."""
+    """Whether MLX converts these weights to a larger format when it runs without the CPU kernels."""
     is_mxfp4: bool = False
     has_resident_experts: bool = False
     """Whether MLX must keep all experts in memory (see `ModelCard.has_resident_experts`)."""
     bits: float = USUAL_BITS
-    """Nominal bits per weight, by which forms are ranked for quality."""
+    """Nominal bits per weight, by which a model's quantisations are ranked for quality."""
     is_reduced: bool = False
-    """Whether this form is quantised more coarsely than the model's usual files. Only a user may choose it."""
+    """Whether these files are quantised more coarsely than the model's default. Using them needs the user's consent."""
     describe: Callable[[], ModelCard] | None = field(default=None, compare=False, repr=False)
-    """Builds the form's model card. It is called lazily, since most commands need no card."""
+    """Builds the model card for these files. It is called lazily, since most commands do not need it."""
 
     @classmethod
     def of(cls, card: ModelCard, size_bytes: int) -> ModelForm:
-        """The form of a model that is stored, or whose headers were read."""
+        """Describe the files of a model whose card is known, because it is stored or its headers were read."""
         name = GGUF_FORM if card.engines else MLX_FORM
         return cls(name, card.model_id, size_bytes, card.engine_names, card.extra, describe=lambda: card)
 
@@ -74,7 +74,7 @@ class ModelForm:
 
     @property
     def useful_extra(self) -> str:
-        """The extra that this form needs, or that adds an engine for it. Empty if there is none."""
+        """The optional package that these files need, or that adds an engine for them. Empty if there is none."""
         return LLAMA_ENGINE if LLAMA_ENGINE in self.engines else self.extra
 
     @property
@@ -82,7 +82,7 @@ class ModelForm:
         return self.name.upper()
 
     def estimated_card(self) -> ModelCard:
-        """Estimate a model card from the form's size and active weights, for use when the real card is unknown."""
+        """Estimate a model card from the file size and active weights, for use when the real card is unknown."""
         size = self.size_bytes // LAYERS
         active = min(size, int(self.active_weights * _BYTES_PER_WEIGHT) // LAYERS or size)
         # Assume that half of the active weights lie outside the experts.

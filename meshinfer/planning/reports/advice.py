@@ -25,7 +25,7 @@ OFFERABLE_SHARE = 0.8
 MOST_TRIED = 5
 """Maximum number of laptops to try with more memory, and of absent laptops to try adding. Each costs a search."""
 NEAR_BEST = 1.05
-"""Advise the smallest memory increase whose request time is within this factor of that with the largest increase."""
+"""Users are advised to add the least memory that brings the request time within this factor of the best possible."""
 
 
 def to_speed_up(
@@ -33,7 +33,7 @@ def to_speed_up(
 ) -> Iterator[tuple[float, Changes]]:
     """Yield the changes that promise a clearly faster plan than `now`, with their gains, the largest first.
 
-    `queries` are the variants that a load tries, in order. The first that fits is used.
+    `queries` are the planner inputs that loading the model would try, in order. The first that fits is used.
     """
     topology = queries[0].topology
 
@@ -87,7 +87,7 @@ def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop]) -> Iterator[Changes]
             return 0
         return sizes[bisect_left(sizes[:-1], True, key=lambda size: bool(_best(query, changes(size))))]
 
-    # Layers cannot be divided, so the extra memory needed depends on which laptop offers it. Try each one first.
+    # Layers are indivisible, so the memory needed depends on which laptop adds it. Try starting with each laptop.
     most_bytes, best = sum(_reach(query, each) for each in nodes), ()
     for first in nodes:
         order = [first, *(each for each in nodes if each is not first)]
@@ -139,7 +139,7 @@ def _with_reach(query: PlanQuery) -> list[NodeCard]:
 
 
 def gain(now: Plan, then: Plan) -> float:
-    """The speedup of `then` over `now`, per token, because a small KV pool shortens the typical request."""
+    """The speedup of `then` over `now`. Times are per token, because a small KV pool shortens the assumed request."""
 
     def seconds(plan: Plan) -> float:
         assert plan.prediction is not None
@@ -150,12 +150,12 @@ def gain(now: Plan, then: Plan) -> float:
 
 
 def is_clear(factor: float) -> bool:
-    """Whether a gain exceeds the error of predictions."""
+    """Whether a predicted speedup `factor` exceeds the prediction error."""
     return worth_moving(factor, 1.0)
 
 
 def effect(changes: Sequence[Change], before: Preview, after: Preview) -> str:
-    """One sentence that compares the previews without and with `changes`."""
+    """Describe in one sentence how `changes` to the mesh would affect the model's speed, or whether it would fit."""
     given = f"With {format_list(each.text for each in changes)}"
     if not after.plans:
         return f"{given}, the model would {'' if before.plans else 'still '}not fit."

@@ -1,4 +1,4 @@
-"""Texts of previews about engines, devices and experts on the disk. See `preview_texts`."""
+"""The planner's messages to users about engines, devices and experts on disk. See also `preview_texts`."""
 
 from __future__ import annotations
 
@@ -83,7 +83,6 @@ def beyond_llama(card: ModelCard, concurrency: int, strategy: str, channel: str)
 
 
 def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> str:
-    """Explain that `nodes` offer none of the `engines`, and how to fix that."""
     engine = DEFAULT_ENGINE if engines == MLX_ALONE else LLAMA_ENGINE
     lacking = lacking_llama(nodes, engines)
     others = [node.node_id for node in nodes if node.node_id not in lacking]
@@ -102,7 +101,6 @@ def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes
 
 
 def compute_wrongly(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
-    """Explain that a GPU of `nodes` computes the model wrongly."""
     who = names(topology, [node.node_id for node in nodes])
     return f"A GPU of {who} computes {card.model_id} wrongly. {_gpu_remedy(card)}"
 
@@ -128,7 +126,7 @@ def why_whole(card: ModelCard, engines: Engines) -> str:
 
 
 def illegal_engine_cut(card: ModelCard, placement: Placement) -> str:
-    """Why the placement's engines cannot be combined, or cannot split the model at its cuts. Empty if valid."""
+    """Why the placement's engines cannot be combined, or cannot split the model at these layers. Empty if valid."""
     if len(placement.engines) > 1 and not card.mixes_engines:
         return (
             f"Stages of {titles(placement.engines)} cannot run {card.model_id} together. Use one engine for all seats."
@@ -166,7 +164,6 @@ def experts_on_disk(topology: Topology, plan: Plan, tokens_per_second_in_ram: fl
 
 
 def disk_would_help(card: ModelCard) -> str:
-    """Advice for a model that fits only with experts on the disk."""
     return f"It would run with --experts-on-disk: `meshinfer plan {card.model_id} --experts-on-disk` says how fast."
 
 

@@ -1,4 +1,4 @@
-"""Texts that explain a preview's plans: each plan's bottleneck, and why it was or was not chosen.
+"""The planner's messages to users about feasible plans: each plan's bottleneck, and why it was or was not chosen.
 
 The texts are truncated to the maximum length of their message fields.
 """
@@ -23,7 +23,7 @@ def binds(topology: Topology, memory: Sequence[SeatMemory], prediction: Predicti
     """What limits a plan: the stage or link that takes most of a token's time, and the node with the fullest memory."""
     fullest = max(memory, key=lambda seat: seat.need_bytes / max(1, seat.free_bytes))
     share = fullest.need_bytes / max(1, fullest.free_bytes)
-    # Call the memory almost full above 80 %, where it leaves no space for more layers or sessions.
+    # Above 80 % the memory is reported as almost full, because no more layers or sessions would fit.
     memory_use = (
         f"memory {'almost full' if share > 0.8 else 'fullest'} on {name(topology, fullest.node_id)}: "
         f"{format_bytes(fullest.need_bytes)} of {format_bytes(fullest.free_bytes)} free ({share:.0%})"
@@ -91,7 +91,9 @@ def _vision(topology: Topology, plan: Plan) -> str:
 
 
 def _unencrypted(each: Plan) -> str:
-    """A warning that the plan uses one of MLX's unencrypted channels. Empty for direct channels."""
+    """A warning that the plan sends activations unencrypted, over MLX's ring or RDMA. Otherwise empty. Empty for direct
+    channels.
+    """
     if each.placement.channel == DIRECT:
         return ""
     how = "RDMA" if each.placement.channel == JACCL else "MLX's ring"

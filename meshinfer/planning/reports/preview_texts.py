@@ -1,4 +1,4 @@
-"""Texts of a preview's refusals: why a candidate is impossible. `plan_texts` describes the feasible plans.
+"""The planner's messages to users about why a placement is impossible. `plan_texts` describes the feasible plans.
 
 Each text has a maximum length, because it is a field of a message, and names at most NAMED_NODES nodes. Refusals end
 with what a user can do about them.
@@ -51,7 +51,7 @@ def refusal(
 
 
 def refused(constraint: str, explanation: str, *, missing_extra: str = "") -> Preview:
-    """A preview that has only this refusal."""
+    """Build a planner result that has no plans and a single refusal."""
     return Preview((), (refusal(constraint, explanation, missing_extra=missing_extra),))
 
 
@@ -98,7 +98,6 @@ def names(topology: Topology, node_ids: Sequence[NodeId]) -> str:
 
 
 def cannot_be_sharded(card: ModelCard) -> str:
-    """Explain that the model does not support tensor groups."""
     return f"{card.model_id} cannot run in a tensor group: mlx-lm needs each of its layers whole on one node."
 
 
@@ -150,7 +149,7 @@ _ONLY_IN_GROUPS = "RDMA connects only the nodes of a tensor group. A pipeline us
 
 
 def no_channel(topology: Topology, placement: Placement) -> str:
-    """Why the placement's nodes cannot use its channel; empty if they can."""
+    """Why the placement's nodes cannot use its transport, MLX's ring or RDMA. Empty if they can."""
     channel = placement.channel
     if channel == DIRECT:
         return ""
@@ -165,7 +164,7 @@ def no_channel(topology: Topology, placement: Placement) -> str:
 
 
 def _not_allowed(topology: Topology, channel: ChannelKind, node_ids: Sequence[NodeId]) -> str:
-    """Explain that these nodes do not offer the channel, and how to enable it."""
+    """Explain that these nodes do not allow MLX's ring or RDMA, and how to enable it."""
     if not node_ids:
         return "MLX's own channels connect several nodes, and there is only one."
     if channel == JACCL:
@@ -182,7 +181,6 @@ def _not_allowed(topology: Topology, channel: ChannelKind, node_ids: Sequence[No
 
 
 def cannot_add_up(topology: Topology, nodes: Sequence[NodeCard]) -> str:
-    """Explain why these nodes cannot form a tensor group."""
     return (
         f"{names(topology, [node.node_id for node in nodes])} compute with different types of numbers, so they cannot "
         f"form a tensor group. Use only nodes with a GPU, or only nodes without."
@@ -190,7 +188,6 @@ def cannot_add_up(topology: Topology, nodes: Sequence[NodeCard]) -> str:
 
 
 def illegal_degrees(card: ModelCard, degrees: Sequence[int]) -> str:
-    """Explain that the model does not support tensor groups of these sizes."""
     legal = ", ".join(str(degree) for degree in card.tensor_degrees) or "none"
     return f"{card.model_id} cannot be sharded over {', '.join(map(str, degrees))} ranks. Possible numbers: {legal}."
 
@@ -199,7 +196,7 @@ def illegal_degrees(card: ModelCard, degrees: Sequence[int]) -> str:
 
 
 def for_context(workload: Workload) -> str:
-    """The clause that states the context size beside a memory figure, since that figure includes the KV cache."""
+    """A clause such as `for a context of 4,096 tokens`, to follow a memory figure that includes the KV cache."""
     several = f"{workload.concurrency} contexts" if workload.concurrency > 1 else "a context"
     return f"for {several} of {workload.context_tokens:,} tokens"
 
@@ -207,7 +204,7 @@ def for_context(workload: Workload) -> str:
 def too_small(
     topology: Topology, card: ModelCard, workload: Workload, node: NodeCard, memory: tuple[SeatMemory, ...]
 ) -> Refusal:
-    """Refusal of one node that cannot hold the model alone."""
+    """Build the refusal for a node that cannot hold the whole model alone."""
     seat = memory[0]
     return refusal(
         "memory",
@@ -264,7 +261,7 @@ def mesh_too_small_summary(card: ModelCard, workload: Workload, memory: Sequence
 
 
 def more_memory(workload: Workload, fitting_context: int) -> str:
-    """The remedy for a mesh that is too small."""
+    """The advice to users when the mesh has too little memory for the model."""
     can_reserve_less = fitting_context or workload.concurrency > 1
     setting = "lower --context or --concurrency" if can_reserve_less else _RAISE_LIMIT
     return f"{_less_context(fitting_context)}Free memory, {setting}, or add a laptop."
@@ -286,7 +283,7 @@ def cannot_be_cut(
     fitting_context: int,
     why: str = "",
 ) -> Refusal:
-    """Refusal of a model that cannot be cut and fits on no single node.
+    """Build the refusal for a model that cannot be split and fits on no single node.
 
     `alone` has the memory of the whole model on each node, largest first.
     """
@@ -302,7 +299,7 @@ def cannot_be_cut(
 
 
 def embedder_too_large(topology: Topology, card: ModelCard, alone: Sequence[SeatMemory]) -> Refusal:
-    """Refusal of an embedder that fits on no node. `alone` has its memory on each node, the least shortfall first."""
+    """The refusal for an embedding model that fits on no node. `alone` has its needs per node, nearest fit first."""
     seat, remedy = alone[0], f"Free memory there, {_RAISE_LIMIT}, or use a smaller model."
     text = (
         f"{card.model_id} runs whole on one node, and needs {format_bytes(seat.need_bytes)}; the largest, "
@@ -313,7 +310,7 @@ def embedder_too_large(topology: Topology, card: ModelCard, alone: Sequence[Seat
 
 
 def beyond_the_model(why: str, fitting_context: int) -> Refusal:
-    """Refusal of a context that the model does not support."""
+    """Build the refusal for a context length above the model's limit."""
     return replace(
         refusal("context", f"{why} {_less_context(fitting_context)}".rstrip()), fitting_context_tokens=fitting_context
     )
@@ -370,7 +367,6 @@ def not_alive(topology: Topology, node_ids: Sequence[NodeId]) -> str:
 
 
 def are_leaving(topology: Topology, nodes: Sequence[NodeCard]) -> str:
-    """Explain that these nodes are leaving or paused, so they cannot take part."""
     if all(node.paused for node in nodes):
         are_paused = verb(nodes, "is paused", "are paused")
         return f"{names(topology, [node.node_id for node in nodes])} {are_paused}: `meshinfer resume` there ends that."
@@ -379,12 +375,10 @@ def are_leaving(topology: Topology, nodes: Sequence[NodeCard]) -> str:
 
 
 def without_engine(topology: Topology, engine: str, nodes: Sequence[NodeCard]) -> str:
-    """Explain that these nodes lack the engine, so they cannot take part."""
     return f"The engine {engine} is not available on {names(topology, [node.node_id for node in nodes])}."
 
 
 def without_extra(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]) -> str:
-    """Explain that these nodes lack the optional extra that the model needs."""
     lacking = [node.node_id for node in nodes]
     return (
         f"{card.model_id} needs the extra {card.extra}, which {names(topology, lacking)} {verb(lacking, 'lacks', 'lack')}. "
@@ -393,7 +387,6 @@ def without_extra(topology: Topology, card: ModelCard, nodes: Sequence[NodeCard]
 
 
 def none_allowed(topology: Topology, constraints: Constraints) -> str:
-    """Explain that the constraints exclude every node."""
     if not topology.nodes:
         return "No node is alive."
     return (
@@ -403,7 +396,6 @@ def none_allowed(topology: Topology, constraints: Constraints) -> str:
 
 
 def layers_lost(model_id: str, missing: Sequence[Sequence[int]]) -> str:
-    """Explain that no node has the files of these ranges of layers."""
     from_directory = "" if "/" in model_id else f" (for a model from a directory, pull that with `--as {model_id}`)"
     return (
         f"No live node has the files of {format_layers(missing)} of {model_id}. Start a node that has them, or fetch them "
@@ -436,7 +428,6 @@ def only_a_head(card: ModelCard) -> str:
 
 
 def other_model(placement: Placement, card: ModelCard) -> str:
-    """Explain that the placement is for another model or revision."""
     return (
         f"The placement is for {placement.model_id} with digest {placement.model_digest[:16]}; this mesh has "
         f"{card.model_id} with digest {card.digest[:16]}. Use a placement from a new preview."
@@ -471,7 +462,6 @@ def illegal_cuts(card: ModelCard, illegal: Sequence[int], bounds: Sequence[int])
 
 
 def other_strategy(strategy: str, actual: str) -> str:
-    """Explain that the placement's declared strategy does not match its seats."""
     return f"These seats form a {actual} placement, not a {strategy} one."
 
 

@@ -37,7 +37,7 @@ class NodeRemark:
     node_id: NodeId
     has_layers: bool
     is_slow: bool
-    """Whether the remark is about slowness. If False, the node cannot run the model or is not needed."""
+    """Whether the node is too slow for the model. If False, it cannot run the model or is not needed."""
     explanation: str
     needs_llama: bool = False
     """Whether the installation of llama.cpp is all that the node needs to be clearly faster."""
@@ -77,7 +77,7 @@ def _token_seconds(node: NodeCard, card: ModelCard) -> float:
 def remarks(topology: Topology, card: ModelCard, placement: Placement, gguf_name: str = "") -> list[NodeRemark]:
     """A remark for each node that has no layers of the placement, or that runs its layers far slower than it could.
 
-    `gguf_name` names the model's GGUF form, if one is known.
+    `gguf_name` is the name of the model's GGUF version, if one is known.
     """
     if placement.embedder:
         return []
@@ -114,7 +114,7 @@ def _why_unused(topology: Topology, placement: Placement) -> str:
 
 
 def _llama_gain(node: NodeCard, card: ModelCard) -> float:
-    """The predicted speedup of llama.cpp over MLX for such a model on the node. 0 if they cannot be compared."""
+    """The predicted speedup of llama.cpp over MLX for this model on the node. 0 if they cannot be compared."""
     # Compare only nodes where MLX runs on the CPU. On a GPU that MLX supports, both engines perform alike.
     is_comparable = node.is_cpu and engines_on(node, card, MLX_ALONE)
     if not is_comparable:
@@ -128,7 +128,7 @@ def _remedy(node: NodeCard, card: ModelCard, gguf_name: str) -> str:
     """Advice, with a leading space, for a node on which llama.cpp would be clearly faster. Otherwise empty."""
     gain = _llama_gain(node, card)
     has_gpu = node.idle_gpu_bytes is not None or not all(each.is_cpu for each in node.devices)
-    # Require a larger gain without a GPU, because two probes of one busy CPU can differ by a factor of two.
+    # Require a larger gain without a GPU, because two speed measurements of a busy CPU can differ twofold.
     if gain < (WORTH_REMINDING if has_gpu else MANY_TIMES):
         return ""
     install = " Run `meshinfer engine install` there." if can_install(node, LLAMA_ENGINE) else ""

@@ -23,16 +23,16 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT
 
 MAX_REFUSALS_PER_NODE = 16
-"""A preview explains why a node cannot hold the model alone for at most this many nodes, largest first."""
+"""Maximum number of nodes, largest first, for which the planner explains why they cannot hold the model alone."""
 MAX_DECLINED = 8
-"""A preview explains how an unused node would slow down the plan for at most this many nodes, fastest first."""
+"""Maximum number of unused nodes, fastest first, for which the planner reports how they would slow down the plan."""
 PLACES_TRIED = 2
 """Number of pipeline positions at which an unused node is tried. Those with the least link time are chosen."""
 
 
 def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
     """Unused nodes that would slow down the chosen plan, each tried at its best position in the pipeline."""
-    # Compare only plans with direct channels: `problem` models that kind, and the unused nodes may offer no other.
+    # Skip plans over MLX's ring or RDMA: `problem` does not model them, and unused nodes may not support them.
     if chosen.placement.channel != DIRECT:
         return ()
     used = set(chosen.placement.node_ids)
@@ -47,7 +47,7 @@ def declined(problem: Problem, chosen: Plan) -> tuple[Declined, ...]:
     # Start the search for cuts from the chosen plan's bottleneck time (`level`). An added node cannot raise the best
     # bottleneck, and a node that does not help barely changes it.
     position = {bound: place for place, bound in enumerate(problem.bounds)}
-    # Skip the comparison if the plan's cuts are illegal in `problem`, as for a running placement on another engine.
+    # Skip the comparison if `problem` cannot split at the plan's layers, as for a plan that runs on another engine.
     if any(seat.start not in position for seat in chosen.placement.seats):
         return ()
     ends = [(position[seat.start], position[seat.end]) for seat in chosen.placement.seats]
@@ -118,7 +118,7 @@ def _hops(problem: Problem, stages: Sequence[StageHost]) -> int:
 
 
 def _memory_of(problem: Problem, nodes: Sequence[NodeCard], cuts: Sequence[int]) -> tuple[SeatMemory, ...]:
-    """Memory that each of `nodes` needs if the model is cut over them in this way."""
+    """Memory that each of `nodes` needs if the model is split over them at `cuts`."""
     placement = problem.placement([problem.host(problem.index_of[node.node_id]) for node in nodes], cuts)
     return memory_in_turn(problem.card, placement, nodes, problem.prefill_chunk_tokens)
 

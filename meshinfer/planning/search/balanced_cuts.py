@@ -19,9 +19,9 @@ _IMPOSSIBLE = 1 << 200
 def balanced_cuts(
     capacities: Sequence[NodeCapacity], bounds: Sequence[int], must_fit: bool = True
 ) -> tuple[int, ...] | None:
-    """Positions `0 = c₀ < c₁ < … < cₙ` that give every node at least one block. None if no cuts fit.
+    """Choose split positions `0 = c₀ < c₁ < … < cₙ` that balance the nodes' memory use. None if no split fits.
 
-    With `must_fit=False`, nodes may exceed their memory, so that a refusal can show each node's shortfall.
+    No node stays empty. With `must_fit=False`, nodes may exceed their memory, so a refusal can show the shortfall.
     """
     largest = _best(capacities, bounds, FULL if must_fit else _IMPOSSIBLE - 1, max)
     if largest is None:
@@ -51,10 +51,10 @@ def _best(
         for end in range(starts[0] + 1, last - after + 1) if after else (last,):
             latest = min(end - 1, starts[-1])
             if capacity.share(bounds[latest], bounds[end]) > limit and latest == starts[-1]:
-                break  # No later end fits either.
+                break  # The stage exceeds the memory limit, and a later end would only make it larger.
             for start in range(latest, starts[0] - 1, -1):
                 share = capacity.share(bounds[start], bounds[end])
-                # An earlier start only increases the share.
+                # Stop here, because an earlier start would only make the stage need more of the node's memory.
                 if share > limit or join(0, share) >= following[end]:
                     break
                 total = join(row[start], share)

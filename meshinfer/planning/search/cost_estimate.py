@@ -1,4 +1,4 @@
-"""Estimates the minimum of the objective J for a set of hosts, without computing cuts.
+"""Estimates the best request time (the objective J) of a set of nodes, without computing the layer split.
 
 The searches use it to decide which host orders deserve an exact search for cuts. It assumes that blocks are divisible,
 that all but the last are equal, and that any stage can hold any of them. Then the fastest hosts take as many blocks as
@@ -20,21 +20,21 @@ from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.search.stage_hosts import StageHost
 
 HALVINGS = 7
-"""Bisection steps, which find the best bottleneck time (the level) to 1/100 of its range.
+"""Bisection steps for the best prefill chunk time of the slowest stage. They find it to 1/100 of its range.
 
 With only 5 steps, pipelines of 32 nodes were up to 3 % slower.
 """
 
 _Stage = tuple[float, float, float, float]
-"""A host's (cost per block, chunk time per block, fixed chunk time, maximum number of blocks)."""
+"""A node's (cost per layer block, prefill chunk time per block, fixed chunk time, maximum number of blocks)."""
 
 
 @dataclass(frozen=True, slots=True)
 class CostEstimate:
-    """The estimated cost of a set of hosts at its best bottleneck time."""
+    """The estimated cost of a pipeline on a set of nodes, with its layers split ideally."""
 
     cost: float
-    """The objective J of the stages and the bottleneck, without hops. IMPOSSIBLE if the model does not fit."""
+    """The estimated request time (objective J) without network hops. IMPOSSIBLE if the model does not fit."""
     level: float
     """Time of a prefill chunk in the slowest stage. 0 if the objective has no bottleneck term."""
 
@@ -51,13 +51,13 @@ class CostEstimator:
         self._k = further_chunks
         self._last = last = len(hosts[0].run) - 1 if hosts else 0
         self.max_blocks = [host.most_blocks for host in hosts]
-        """Maximum number of blocks that each host fits."""
+        """For each candidate node or tensor group, the maximum number of layer blocks that fit on it."""
         all_but_last = max(1, last - 1)
         self.rates = [host.run[all_but_last] // all_but_last for host in hosts]
-        """For each host, the cost of an average block in the objective J, excluding the last block."""
+        """For each host, the request time that an average layer block adds. The model's last block is excluded."""
         self.paces = [max(1, host.chunk[all_but_last] // all_but_last) for host in hosts]
         """For each host, the time that one average block of layers takes for a prefill chunk."""
-        # For each host, the cost of the model's last block minus that of an average block. It is usually negative.
+        # For each host, the cost of the last layer block minus an average one. Usually negative: prefill skips it.
         self._last_more = [host.run[-1] - host.run[-2] - rate for host, rate in zip(hosts, self.rates, strict=True)]
         self._last_chunk_more = [
             host.chunk[-1] - host.chunk[-2] - pace for host, pace in zip(hosts, self.paces, strict=True)
@@ -67,7 +67,7 @@ class CostEstimator:
         self._once = [host.once for host in hosts]
         self._chunk_once = [host.chunk_once for host in hosts]
         self._stages = list(zip(self.rates, self.paces, self._chunk_once, self.max_blocks, strict=True))
-        """For each host: (cost per block, chunk time per block, fixed chunk time, maximum number of blocks)."""
+        """For each host: (cost per layer block, chunk time per block, fixed chunk time, maximum number of blocks)."""
         self._bounds: dict[tuple[int, int], float] = {}
         self._best: dict[tuple[int, int], CostEstimate] = {}
 
@@ -92,7 +92,7 @@ class CostEstimator:
         return cost + self._k * level
 
     def _fastest_first(self, order: Sequence[int]) -> list[_Stage]:
-        """The stages sorted by cost per block. The final host's entry is adjusted for the model's last block."""
+        """The stages sorted by cost per layer block. The last stage is adjusted for the model's cheaper last block."""
         final = order[-1]
         rate, pace, once, blocks = self._stages[final]
         last = rate, pace, once + self._last_chunk_more[final], blocks
@@ -100,7 +100,7 @@ class CostEstimator:
         return [last if index == final else self._stages[index] for index in hosts]
 
     def _fixed(self, order: Sequence[int]) -> float:
-        """The part of the objective J that does not depend on the cuts."""
+        """The part of the request time (objective J) that does not depend on where the model is split."""
         return float(self._last_more[order[-1]] + sum([self._once[index] for index in order]))
 
     def _least_level(self, order: Sequence[int]) -> float:
@@ -135,8 +135,8 @@ class CostEstimator:
         slowest chunk time. The planner spends most of its time here, so the loop calls no functions.
         """
         left, total, slowest = float(self._last), fixed, 0.0
-        # Accumulate 1 / pace and rate / pace over the hosts that are limited by `level` rather than by memory. These
-        # sums give the slope of the cost with respect to `level`.
+        # Sum 1 / pace and rate / pace over the hosts that are limited by the chunk time cap `level`, not by memory.
+        # These sums give the derivative of the cost with respect to that cap.
         weight = weighted = 0.0
         for rate, pace, once, most_blocks in fastest_first:
             blocks = (level - once) / pace

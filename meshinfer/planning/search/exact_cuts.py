@@ -1,4 +1,4 @@
-"""Refines the cuts of pipelines that the searches found with the approximate costs of `seat_choice`.
+"""Refines the layer splits that the search found with approximate llama.cpp costs (`seat_choice`).
 
 Blocks of layers move between stages as long as the exact objective J falls. Each additional block costs a node at least
 as much as the previous one, so this local search ends at or near the best cuts for the node order.
@@ -20,20 +20,20 @@ from meshinfer.planning.search.placement_search import Pipeline
 from meshinfer.planning.search.rows import IMPOSSIBLE
 
 CORRECTED = 12
-"""Number of best pipelines whose cuts are corrected with exact costs. Previews show fewer."""
+"""Number of best pipelines whose layer split is refined with exact costs. Users are shown fewer plans than this."""
 REORDERED = 4
 """Number of best pipelines that are also tried with other first and last nodes after their cuts are refined."""
 STEPS = (1, 2, 4, 8)
-"""The numbers of blocks to try moving between stages at once.
+"""The numbers of layer blocks to try moving between two stages at once, when a split is refined.
 
 Whole layers fill a GPU unevenly, so a single block may not show the gain.
 """
 EVERY_PAIR_STAGES = 6
-"""In pipelines with more stages than this, blocks move only between neighbours, and the node order is fixed."""
+"""In pipelines with more stages than this, layers move only between neighbours, and the node order is fixed."""
 
 
 def with_exact_cuts(problem: Problem, found: Sequence[Pipeline], reordered: int = REORDERED) -> list[Pipeline]:
-    """Correct the best pipelines and all single-node candidates in `found`, and rank them by exact cost."""
+    """Refine the layer splits of the best pipelines in `found`, and rank them and all single nodes by exact cost."""
     if not any(problem.has_levels(stage) for pipeline in found for stage in pipeline.stages):
         return list(found)
     best = [*found[:CORRECTED], *(each for each in found[CORRECTED:] if len(each.stages) == 1)]
@@ -82,7 +82,7 @@ def _corrected(problem: Problem, pipeline: Pipeline) -> Pipeline:
 
 
 def _moves(positions: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-    """Yield the cut positions that result from each possible move of blocks from one stage to another."""
+    """Yield the split positions that result from each possible move of layer blocks from one stage to another."""
     sizes = [end - start for start, end in pairwise(positions)]
     for giver, taker in permutations(range(len(sizes)), 2):
         if len(sizes) <= EVERY_PAIR_STAGES or abs(giver - taker) == 1:

@@ -1,4 +1,4 @@
-"""Finds the cuts that minimise the objective J for a given host order. Ties go to the most free memory.
+"""Finds the layer split that minimises the request time J for a given node order. Ties go to the most free memory.
 
 J is a sum over stages and hops plus k times the *bottleneck*, the slowest stage or transfer of a prefill chunk
 (`objective`). Dynamic programming (`rows`) minimises the sum under a cap on the bottleneck. So `quickest_cuts` tries
@@ -19,14 +19,14 @@ from meshinfer.planning.search.rows import IMPOSSIBLE, Row, alone, first_row, gr
 from meshinfer.planning.search.stage_hosts import StageHost
 
 COARSE, FINE = 16, 100
-"""Divisors for the coarse and fine steps by which the search lowers its cap on the bottleneck time.
+"""Divisors for the coarse and fine steps by which the search lowers its cap on the slowest stage's chunk time.
 
 Each new cap is 1/16 or 1/100 below the previous bottleneck, and at least one picosecond below it.
 """
 NEAR_STEPS = 3
-"""Maximum number of lower bottleneck caps that `cuts_near` tries while the objective J falls."""
+"""How often `cuts_near` may tighten its cap on the slowest stage's time, as long as the request time falls."""
 FEW_BLOCKS = 32
-"""Number of blocks up to which every possible bottleneck is tried.
+"""For models with at most this many layer blocks, the search tries every possible time of the slowest stage.
 
 With few blocks, the objective J has many local minima.
 """
@@ -36,10 +36,10 @@ SHARE_STEPS = 64
 
 @dataclass(frozen=True, slots=True)
 class Cuts:
-    """Positions of the cuts, and their cost."""
+    """A split of the model's layers into pipeline stages, with its cost."""
 
     cost: int
-    """The value of the objective J with these cuts, in picoseconds."""
+    """The predicted request time (objective J) with this layer split, in picoseconds."""
     positions: tuple[int, ...]
     """The cut positions as indices into `cut_points.boundaries`, including the model's start and end."""
     bottleneck: int
@@ -49,7 +49,7 @@ class Cuts:
 def quickest_cuts(
     hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int, rival: int = IMPOSSIBLE
 ) -> Cuts | None:
-    """The cuts that minimise the objective J. None if none fit.
+    """Find the layer split that minimises the request time (objective J). None if no split fits.
 
     Args:
         hosts: the stages' hosts, in pipeline order.
@@ -65,7 +65,7 @@ def quickest_cuts(
     least = max(slowest_transfer, _least_bottleneck(hosts))
     best = uncapped
     least_sum = uncapped.cost - further_chunks * uncapped.bottleneck
-    # Above this bottleneck, even the smallest sum of stage costs cannot beat the best known objective.
+    # If the slowest stage takes longer than this, even the cheapest split cannot beat the best known cost.
     loose = min(uncapped.bottleneck, (min(best.cost, rival) - least_sum) // further_chunks)
     few = len(hosts[0].run) - 1 <= FEW_BLOCKS
     for part in (IMPOSSIBLE,) if few else (COARSE, FINE):
@@ -101,7 +101,7 @@ def cuts_near(
     if not further_chunks:
         return under(IMPOSSIBLE)
     last = len(hosts[0].run) - 1
-    # Add half a block's time to the cap, because `level` assumes fractional blocks and real stages hold whole ones.
+    # Add half a layer block's time to the cap, because the estimate `level` assumes that blocks are divisible.
     block = max(host.chunk[-1] for host in hosts) // (2 * last)
     cap = max(slowest_transfer, int(level) + block)
     best = under(cap) or under(cap + cap // COARSE + block) or under(IMPOSSIBLE)
@@ -116,13 +116,13 @@ def cuts_near(
 
 
 def _least_bottleneck(hosts: Sequence[StageHost]) -> int:
-    """Lower bound on the bottleneck: the time if blocks were divisible and all stages took equally long."""
+    """Lower bound on the slowest stage's chunk time, reached if layers were divisible and perfectly balanced."""
     wholes = [host.chunk[-1] for host in hosts]
     return int(1 / sum(1 / max(1, whole) for whole in wholes))
 
 
 def _under(hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further_chunks: int, cap: int) -> Cuts | None:
-    """The cuts with the least total stage cost, given that no stage exceeds `cap` for a prefill chunk."""
+    """The layer split with the least total stage cost, given that no stage exceeds `cap` for a prefill chunk."""
     found = _least_sum(hosts, cap)
     if found is None:
         return None
@@ -135,7 +135,7 @@ def _under(hosts: Sequence[StageHost], hops: int, slowest_transfer: int, further
 def with_headroom(
     hosts: Sequence[StageHost], cuts: Cuts, share: Callable[[int, int, int], int], further_chunks: int
 ) -> Cuts:
-    """Among cuts with the same objective J as `cuts`, find those that leave the fullest node the most headroom.
+    """Among layer splits as fast as `cuts`, find the one that leaves the most memory free on the fullest node.
 
     Args:
         hosts: the stages' hosts, in pipeline order.
@@ -179,15 +179,15 @@ def _least_sum(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> tuple[int, 
     total = joined(rows[-1], rest)
     if total >= IMPOSSIBLE:
         return None
-    # Among cuts of equal cost, take the one nearest the model's end.
+    # Among splits of equal cost, take the one that gives the last stage the fewest layers.
     position = max(at for at in range(last + 1) if rows[-1][at] + rest[at] == total)
     positions = [last, position]
     for stage in range(len(hosts) - 2, 0, -1):
         host, row = hosts[stage], rows[stage - 1]
         wanted = rows[stage][position] - host.once - host.run[position]
         run, soonest = host.run, host.soonest
-        # Backtrack to the latest start that gives this sum and that `soonest` allows. `latest` and the cap need no
-        # check: they allow every start at or after the one that produced the row's value.
+        # Backtrack to this stage's latest start position that yields its cost in the table and satisfies `soonest`.
+        # Memory and the time cap need no check, because a later start only makes the stage smaller.
         position = next(
             at for at in range(position - 1, -1, -1) if row[at] - run[at] == wanted and soonest[at] <= position
         )

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 EXACT_NODES = 8
-"""Maximum number of nodes for which the search is exact.
+"""Largest mesh for which the search for the fewest nodes is exact. Larger meshes use a beam search.
 
 The search takes 50 ms if the model needs 7 of 8 nodes. Each further node quadruples that time.
 """
@@ -38,23 +38,23 @@ BEAM_BY_REACH = 8
 
 @dataclass(frozen=True, slots=True)
 class Cycle:
-    """A complete pipeline."""
+    """A pipeline that holds the whole model, including the hop from its last stage back to its first."""
 
     order: tuple[int, ...]
-    """Indices of its nodes in pipeline order."""
+    """Indices of the pipeline's nodes, from the first stage to the last."""
     cost: int
     """Total cost in nanoseconds: each node's `price`, plus the time of all hops including the return hop."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Partial:
-    """The beginning of a pipeline."""
+    """The first stages of a pipeline that does not hold the whole model yet."""
 
     order: tuple[int, ...]
     members: int
     """The node indices in `order`, as a bit set."""
     reach: int
-    """The position in the model that these nodes reach if each is filled completely."""
+    """Number of layer blocks that the nodes in `order` hold together if each is filled completely."""
     cost: int
 
 
@@ -102,7 +102,7 @@ def cycles(
                     rival = closed.get(members)
                     if rival is None or (cycle.cost, order) < (rival.cost, rival.order):
                         closed[members] = cycle
-                    # Also explore longer pipelines, in which this node leaves the last block to a further node.
+                    # Also explore longer pipelines, in which this node leaves the last layer block to another node.
                     furthest = end - 1
                 if furthest > partial.reach:
                     _keep(extended.setdefault((members, order[0], node), []), _Partial(order, members, furthest, cost))
@@ -132,7 +132,7 @@ class _Beam:
     def __init__(self, reach: Sequence[Sequence[int]]) -> None:
         self._end = len(reach[0]) - 1
         self._blocks = [max(end - start for start, end in enumerate(ends)) for ends in reach]
-        """Maximum number of blocks that each node fits."""
+        """For each node, the maximum number of layer blocks that fit on it."""
         self._by_blocks = sorted(range(len(reach)), key=lambda node: (-self._blocks[node], node))
         self._fewest = bisect_left(list(accumulate(self._blocks[node] for node in self._by_blocks)), self._end) + 1
         """Lower bound on the number of nodes that hold the model."""

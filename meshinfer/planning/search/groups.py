@@ -46,7 +46,7 @@ def groups(problem: Problem) -> list[StageHost]:
     useful = [
         host for host in found.values() if host.run[last] < max(problem.host(index).run[last] for index in host.nodes)
     ]
-    # If no group is useful, the fastest one is kept, so that a preview can show its numbers.
+    # If no tensor group beats its slowest node alone, keep the fastest group so that users can see its prediction.
     chosen = useful or sorted(found.values(), key=lambda host: (host.run[last], host.nodes))[:1]
     return sorted(chosen, key=lambda host: (host.run[last], host.nodes))[:MOST_GROUPS]
 

@@ -43,7 +43,7 @@ def picoseconds(seconds: float) -> int:
 
 @dataclass(frozen=True, slots=True)
 class ObjectiveTerms:
-    """The parameters of the objective J for one workload."""
+    """The batch size, token counts and weights with which the search computes a request's time, the objective J."""
 
     batch: int
     """Sessions in one decode step."""
@@ -56,21 +56,21 @@ class ObjectiveTerms:
     further_chunks: int
     """k in the objective: the number of prefill chunks after the first. Each adds the bottleneck time once."""
     further_steps: int = 0
-    """Decode steps that each add the bottleneck time: output tokens × micro-batches.
+    """Number of decode steps that each add the slowest stage's time: output tokens × micro-batches.
 
     Set only with several micro-batches in flight, and `steps` is then 1.
     """
 
     @property
     def bottleneck_weight(self) -> int:
-        """The factor by which the objective J multiplies the bottleneck term.
+        """How often the time of the slowest stage or transfer counts in the request time (objective J).
 
         It is 1 if `further_steps` is set, because `at_bottleneck` then applies the weights itself.
         """
         return 1 if self.further_steps else self.further_chunks
 
     def at_bottleneck(self, chunk: int, step: int) -> int:
-        """The objective's bottleneck term for a stage or link with these prefill chunk and decode step times."""
+        """The objective's term for the slowest stage or link, given its times for a prefill chunk and a decode step."""
         return self.further_chunks * chunk + self.further_steps * step if self.further_steps else chunk
 
     @classmethod

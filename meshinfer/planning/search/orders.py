@@ -38,7 +38,7 @@ from meshinfer.planning.search.stage_hosts import StageHost
 STARTS = 4
 """Number of greedy pipelines from which the local search starts. Twice as many take twice as long."""
 GREEDY_LEVELS = (2, 4, 8)
-"""Host counts that determine the caps on a stage's prefill chunk time in greedy pipelines.
+"""Pipeline lengths for which the greedy search builds balanced starting points, by capping each stage's chunk time.
 
 For each count n, the cap is the chunk time per stage if the n fastest hosts shared the model in perfect balance. The
 caps apply only if the objective has a bottleneck term.
@@ -46,15 +46,15 @@ caps apply only if the objective has a bottleneck term.
 LEVEL_HEADS = 8
 """Number of fastest hosts that are tried as the first stage of greedy pipelines with a capped chunk time."""
 LEAST_MOVES, MOST_MOVES, CUT_BLOCKS = 3, 20, 40_000
-"""Limits on how many moves are evaluated with real cuts in each round of the local search.
+"""Limits on how many moves are evaluated with a full layer split in each round of the local search.
 
 The number is CUT_BLOCKS / (stages × blocks × hosts), clamped to LEAST_MOVES and MOST_MOVES. Larger problems get fewer
 moves, because cuts take time in proportion to stages × blocks, and estimates in proportion to the hosts.
 """
 ENOUGH = 1.003
-"""The search for cuts stops once their cost is within this factor of the estimated optimum.
+"""The search for a layer split stops once its cost is within this factor of the estimated optimum.
 
-Real cuts rarely reach the estimate, because it allows fractions of a block.
+Real splits rarely reach the estimate, which treats layers as divisible.
 """
 MOST_ROUNDS = 40
 """Maximum number of improving moves that the local search applies to one starting pipeline."""
@@ -69,20 +69,19 @@ REORDERED_STAGES = 24
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """Hosts in pipeline order with their cuts."""
+    """A pipeline order of nodes or tensor groups, with its layer split."""
 
     hosts: tuple[int, ...]
-    """Indices of the hosts."""
+    """Indices of the nodes or tensor groups, from the first stage to the last."""
     cuts: Cuts
 
     @property
     def cost(self) -> int:
-        """The value of the objective J with these cuts."""
         return self.cuts.cost
 
 
 class OrderSearch:
-    """One search over hosts and the hops between them. Hosts are identified by index.
+    """Searches for the fastest pipeline order of *hosts* (nodes or tensor groups), which are identified by index.
 
     Args:
         hosts: the nodes and tensor groups. Groups may share nodes, but a pipeline uses each node once.
@@ -138,7 +137,7 @@ class OrderSearch:
         return sorted(self._found.values(), key=lambda order: (order.cost, order.hosts))
 
     def least_cost(self, order: tuple[int, ...]) -> int:
-        """The objective J of `order` with its best cuts. IMPOSSIBLE if none fit."""
+        """The request time (objective J) of `order` with its best layer split. IMPOSSIBLE if no split fits."""
         if order not in self._known_cuts:
             self._known_cuts[order] = cuts = self._cuts(order)
             if cuts is not None:
@@ -205,14 +204,14 @@ class OrderSearch:
         found = self.found
         single = [each.hosts for each in found if len(each.hosts) == 1][:1]
         if self._further_chunks and found and len(found[0].hosts) > 1:
-            # With a bottleneck term, good pipelines are long and resemble the greedy ones, so do not start from a
-            # single stage.
+            # When prefill chunks overlap across stages, good pipelines are long and resemble the greedy ones. So do not
+            # start the local search from a single stage.
             single = []
         for start in dict.fromkeys((*greedy, *single)):
             self._improve(start)
 
     def _levels(self) -> list[float]:
-        """Limits for the time of a chunk in greedy pipelines (GREEDY_LEVELS)."""
+        """The caps on a stage's prefill chunk time for the greedy pipelines, one for each of `GREEDY_LEVELS`."""
         paces = sorted(self._estimator.paces) if self._further_chunks else []
         return [self._last / sum(1 / each for each in paces[:count]) for count in GREEDY_LEVELS if paces]
 
@@ -227,7 +226,7 @@ class OrderSearch:
         most = [last if level >= IMPOSSIBLE else max(1, int(level / pace)) for pace in paces]
         reach = min(self._hosts[first].latest[0], most[first])
         while reach < last or not self._is_candidate(order):
-            # If the model is covered but the constraints require another stage, leave the last block for that stage.
+            # If all layers are placed but the constraints require another stage, leave it the last layer block.
             reach = min(reach, last - 1)
             best: tuple[float, int] | None = None
             for index, host in enumerate(self._hosts):
@@ -235,7 +234,7 @@ class OrderSearch:
                 if blocks > 0 and not used >> index & 1 and not members & host.members:
                     each = (self._hop[order[-1], index] + host.once) / blocks + rates[index]
                     if not self._accepts_every_order and (host.members & self._required or index in self._one_of):
-                        each /= 1e6  # hosts that the candidate must use come first
+                        each /= 1e6  # prefer the hosts that the constraints require
                     if best is None or (each, index) < best:
                         best = each, index
             if best is None:
@@ -247,7 +246,7 @@ class OrderSearch:
         return tuple(order)
 
     def _estimate(self, order: tuple[int, ...]) -> float:
-        """Estimate of the objective J if all blocks were equal and divisible (`cost_estimate`)."""
+        """Estimate the request time (objective J) of `order`, as if all layers were equal and divisible."""
         filled = self._estimator.best(_mask(order), order)
         cost, slowest = filled.cost, self.slowest_transfer(order)
         if slowest > filled.level and cost < IMPOSSIBLE:
@@ -255,7 +254,7 @@ class OrderSearch:
         return min(float(IMPOSSIBLE), cost + self.hops(order) + self._hosts[order[-1]].last_once)
 
     def _bound(self, order: tuple[int, ...]) -> float:
-        """Lower bound on `_estimate`."""
+        """A cheap lower bound on the request time that `_estimate` returns for `order`."""
         bound = self._estimator.bound(_mask(order), order)
         return min(float(IMPOSSIBLE), bound + self.hops(order) + self._hosts[order[-1]].last_once)
 
@@ -273,7 +272,7 @@ class OrderSearch:
             cost, order = best
 
     def _promising(self, order: tuple[int, ...], cost: int) -> list[tuple[float, tuple[int, ...]]]:
-        """The best moves with their estimates, among those whose lower bound is below `cost`."""
+        """The most promising orders that are one move from `order` and may beat `cost`, with their estimates."""
         count = max(LEAST_MOVES, min(MOST_MOVES, CUT_BLOCKS // (len(order) * self._last * len(self._hosts))))
         best: list[tuple[float, tuple[int, ...]]] = []
         bounds = sorted(
@@ -288,7 +287,7 @@ class OrderSearch:
         return best
 
     def _moves(self, order: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-        """All orders that are one move away from `order`."""
+        """Yield the orders that result from removing, inserting or replacing one host, or from reordering a section."""
         stages = len(order)
         members = sum(self._hosts[index].members for index in order)
         if stages > 1:
@@ -399,27 +398,27 @@ class OrderSearch:
             states = following
 
     def _limit(self) -> int:
-        """The objective value that a candidate must be below to count as better."""
+        """The cost that a pipeline order must stay below to count as better than the best one so far."""
         best = self._to_beat()
         return best - best // WORTH_IT
 
     @cached_property
     def _cheapest_blocks(self) -> list[int]:
-        """For each host, the cost of its cheapest block other than the last."""
+        """For each host, the cost of its cheapest layer block, excluding the model's last block."""
         return [min(map(sub, host.run[1:-1], host.run), default=_last_block(host)) for host in self._hosts]
 
     def _least_rest(self, members: int, least_once: int, least_back: int) -> Row:
-        """For each position, a lower bound on the cost of the remaining blocks on nodes outside `members`.
+        """For each split position, a lower bound on the cost of the remaining layers on nodes outside `members`.
 
-        The bound is IMPOSSIBLE where those blocks do not fit.
+        The bound is IMPOSSIBLE where those layers do not fit.
         """
         free = [index for index in self._estimator.by_rate if not members & self._hosts[index].members]
-        # Groups may share nodes, whose memory is then counted twice. The result is still a lower bound.
+        # Tensor groups may share nodes, whose memory is then counted twice. The result is still a lower bound.
         blocks = [IMPOSSIBLE] * (self._last + 1)
         blocks[0] = 0
         filled = total = 0
-        # The model's last block may be cheaper than all others. Subtract that saving once, so that the result stays a
-        # lower bound.
+        # The model's last layer block may be cheaper than all others. Subtract that saving once, so that the result
+        # stays a lower bound.
         cheapest = self._cheapest_blocks
         least_back -= max([0, *(cheapest[index] - _last_block(self._hosts[index]) for index in free)])
         for rate, index in sorted((cheapest[index], index) for index in free):

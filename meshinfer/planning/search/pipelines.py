@@ -40,12 +40,12 @@ It exceeds any sum of hop times. Among pipelines of equal length, those whose no
 
 
 def quickest_pipelines(problem: Problem) -> list[tuple[tuple[StageHost, ...], tuple[int, ...]]]:
-    """Stages and cuts, sorted by the objective J. Ties go to the pipeline that leaves more memory free."""
+    """Return (stages, layer split) of the fastest pipelines, best first. Ties go to the one with more free memory."""
     return _ranked(problem, quickest(problem))
 
 
 def best_together(alone: Sequence[tuple[Problem, Plan]]) -> list[tuple[Problem, Plan]]:
-    """The plans for many sessions at once, best first, each with the problem that led to it.
+    """Find the plans with the best throughput, best first. Each is paired with the `Problem` whose search found it.
 
     `alone` holds the plans that were found for a single micro-batch in flight. With several, all stages decode at the
     same time, so further nodes can help. The second search starts from the best of `alone`, and uses that plan's
@@ -77,7 +77,7 @@ def best_together(alone: Sequence[tuple[Problem, Plan]]) -> list[tuple[Problem, 
 
 
 def fewest_nodes_first(problem: Problem) -> list[tuple[tuple[StageHost, ...], tuple[int, ...]]]:
-    """Stages and cuts for the objective `fit`: fewest nodes first, then least link time, then balanced memory.
+    """Find pipelines for the objective `fit`: fewest nodes first, then least link time, then balanced memory.
 
     Includes two candidates with one more node, for comparison.
     """
@@ -109,7 +109,7 @@ def hop_nanoseconds(topology: Topology, source: NodeId, target: NodeId) -> int:
 
 
 def _ranked(problem: Problem, found: Sequence[Pipeline]) -> list[tuple[tuple[StageHost, ...], tuple[int, ...]]]:
-    """Stages and cuts of the best pipelines and single nodes in `found`, ranked by cost, then by free memory."""
+    """Return (stages, layer split) of the best pipelines and single nodes in `found`, by cost, then free memory."""
     if not (found := with_exact_cuts(problem, found)):
         return []
     count = LONG_PIPELINE_PLANS if len(found[0].stages) > LONG_PIPELINE_STAGES else MAX_PLANS

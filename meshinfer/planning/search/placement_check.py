@@ -92,7 +92,7 @@ def validate_placement(
     if leaving:
         return refuse("nodes", preview_texts.are_leaving(topology, leaving))
     caches = cache_sizes(placement)
-    # Leave out the expert caches at first, so that all other parts get their memory before them.
+    # Validate without the GPU expert caches first, because they get only the memory that everything else leaves.
     placement = with_cache_sizes(placement, [0] * len(caches))
     if refused := _engine_refusal(placement, topology, card, prefill_chunk_tokens):
         return replace(refuse(refused.constraint, refused.explanation), missing_extra=refused.missing_extra)
@@ -154,7 +154,7 @@ def _validate_embedder(placement: Placement, topology: Topology, card: ModelCard
 
 
 def embedder_plan(topology: Topology, card: ModelCard, placement: Placement, memory: SeatMemory) -> Plan:
-    """The plan for an embedder that fits. Its objective is the prefill time of a typical input."""
+    """Build the plan for an embedding model or reranker that fits. It is ranked by a typical input's prefill time."""
     tokens = min(Workload().prompt_tokens, placement.context_tokens)
     prediction = predict_placement(placement, topology, card, Workload(tokens + 1, 1, tokens, 1))
     prediction = replace(prediction, objective_seconds=prediction.ttft_seconds)

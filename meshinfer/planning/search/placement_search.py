@@ -1,4 +1,4 @@
-"""Finds the placements that minimise the objective J, best first: pipelines, tensor groups, and hybrids of both.
+"""Finds the placements with the lowest request time (objective J): pipelines, tensor groups, and hybrids of both.
 
     pools of nodes ─► local search over orders (`orders`) ─► exact search in small meshes ─► ranking
                            └─ cuts of each order (`fastest_cuts`) ─┘
@@ -28,16 +28,16 @@ EXACT_NODES = 7
 With 80 layers it takes up to 0.1 s, and each further node triples that.
 """
 EXACT_CHUNKED_WORK = 240
-"""Largest problem, in hosts × blocks, for which the exact search runs if prompts have several chunks.
+"""Largest problem, in candidate hosts × layer blocks, for which the exact search runs if prompts have several chunks.
 
 Such prompts make the search repeat for a dozen caps on the bottleneck time, which takes 0.5 s.
 """
 EVERY_ORDER_HOSTS = 6
-"""Maximum number of hosts for enumerating all orders, which replaces the exact search above EXACT_CHUNKED_WORK."""
+"""Up to this many nodes or tensor groups, all orders are enumerated if the exact search would take too long."""
 EXACT_GROUP_NODES = 5
 """Maximum number of nodes for the exact search with tensor groups.
 
-It is lower than `EXACT_NODES`, because groups give the search up to six candidate hosts per node.
+It is lower than `EXACT_NODES`, because the possible groups give the search up to six candidates per node.
 """
 POOL = 40
 """Number of nodes that are searched together. A larger mesh is searched by neighbourhoods."""
@@ -47,19 +47,19 @@ POOLS = 3
 Several are needed, since the estimate that ranks them may be wrong.
 """
 EXACT_CAP_FACTOR = 0.9
-"""Each round of the exact search multiplies its cap on the bottleneck time by this factor."""
+"""Each round of the exact search multiplies its cap on the slowest stage's chunk time by this factor."""
 CUT_ORDERS = 12
-"""Number of orders from the local search that are kept. Previews show fewer."""
+"""Number of node orders that are kept from the local search. Users are shown fewer plans than this."""
 FINELY_CUT = 2
-"""Number of best node orders whose cuts are fully optimised if the objective has a bottleneck term.
+"""Number of best node orders whose layer split is fully optimised when the slowest stage's time matters.
 
-The other orders get near-optimal cuts.
+The other orders get a near-optimal split.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """Stages in pipeline order with their cuts."""
+    """A candidate placement: its stages in pipeline order, and the layer split between them."""
 
     stages: tuple[StageHost, ...]
     cuts: Cuts
@@ -75,7 +75,7 @@ class Pipeline:
 
 
 def quickest(problem: Problem) -> list[Pipeline]:
-    """Pipelines, best first, with the best order of each set of nodes."""
+    """Search for the fastest pipelines, and return the best order of each set of nodes, fastest first."""
     best: dict[int, Pipeline] = {}
     for pool in pools(problem):
         hosts = [host for index in pool for host in problem.hosts(index)]
@@ -101,7 +101,7 @@ def quickest_near(problem: Problem, orders: Sequence[tuple[int, ...]], *, may_be
 def _is_small(nodes: int, hosts: int) -> bool:
     """Whether the problem is small enough for the exact search.
 
-    Nodes with several capacity levels (`seat_choice`) slow the search as much as tensor groups do.
+    llama.cpp nodes with several cost tables (`seat_choice`) slow the search as much as tensor groups do.
     """
     return nodes <= (EXACT_NODES if hosts == nodes else EXACT_GROUP_NODES)
 
@@ -198,8 +198,8 @@ def _search(
             exactly(slowest, slowest)
     smallest = min(host.chunk_once for host in hosts) + 1
     while cap > smallest:
-        # The next round covers orders whose bottleneck is below `following`, so this round can use `following` as a
-        # lower bound.
+        # The next round covers pipelines whose slowest stage is faster than `following`. So this round can take
+        # `following` as a lower bound on that stage's time.
         following = int(cap * EXACT_CAP_FACTOR)
         if least() > k * following:
             exactly(cap, following)
@@ -231,7 +231,7 @@ def pools(problem: Problem) -> list[list[int]]:
     for link in problem.topology.links:
         source, target = problem.index_of.get(link.source), problem.index_of.get(link.target)
         if source is not None and target is not None and blocks[target]:
-            # The cost per block on the target, including its share of the stage's overhead and of the hop.
+            # Rank neighbours by cost per layer block, including a share of the stage's overhead and of the hop.
             once = hosts[target].once + per_message * link.rtt_seconds / 2
             neighbours[source].append((rates[target] + once / blocks[target], target))
     size = max(POOL, 2 * _fewest(blocks, last))
@@ -260,12 +260,12 @@ def pools(problem: Problem) -> list[list[int]]:
         if len(found) == POOLS:
             break
     if not found:
-        # No neighbourhood holds the model: take the largest nodes, whose links are estimated or assumed.
+        # No group of nodes with measured links holds the model. Take the largest nodes, and estimate their links.
         largest = sorted(range(count), key=lambda index: (-blocks[index], rates[index], index))
         found.append(sorted({*required, *largest[:size]}))
     return found
 
 
 def _fewest(blocks: Sequence[int], needed: int) -> int:
-    """Lower bound on the number of nodes that hold `needed` blocks."""
+    """Lower bound on the number of nodes that hold `needed` layer blocks, given each node's capacity in `blocks`."""
     return min(len(blocks), bisect_left(list(accumulate(sorted(blocks, reverse=True))), needed) + 1)

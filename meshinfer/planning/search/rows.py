@@ -1,4 +1,4 @@
-"""Dynamic programming over cuts.
+"""Dynamic programming that finds the fastest split of a model's layers over pipeline stages.
 
 Entry p of a *row* is the minimum objective J for running the blocks of layers `[0, p)` on the stages so far.
 
@@ -83,7 +83,7 @@ def grow(row: Row, host: StageHost, cap: int = IMPOSSIBLE, least_end: int = 0) -
 
 
 def last_row(host: StageHost, cap: int = IMPOSSIBLE) -> Row:
-    """For each position, the cost of a last stage that starts there and is not the first."""
+    """Return the cost of running the last of several stages on `host`, for each start position."""
     last = len(host.run) - 1
     run = host.run
     once = host.once + host.last_once + run[last]
@@ -111,7 +111,7 @@ def least_ends(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> list[int]:
 
 
 def joined(row: Row, rest: Row) -> int:
-    """Minimum cost of a pipeline that `row` starts and `rest` completes, without the hop between them."""
+    """Minimum total cost over all split positions, of the earlier stages (`row`) plus the last stage (`rest`)."""
     return min(map(add, row, rest))
 
 

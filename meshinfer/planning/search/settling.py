@@ -26,7 +26,7 @@ from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement
 
 LEAST_GAIN = 1.5
-"""Minimum speedup for changing the cuts of a split model.
+"""Minimum speedup for moving layers between the nodes of a split model.
 
 The value is above the measurement noise: speed probes of identical machines differ by a factor of up to 1.3. Raising it
 prevents moves that would only rebalance layers.
@@ -41,7 +41,7 @@ class Settling:
     """The placement that the new plan replaces, or the model's most recent placement."""
     leaves_room: bool = False
     keeps_order: bool = False
-    """Whether the plan must keep the node order of `previous`. Cuts may shift, and one node may be added."""
+    """Whether the plan must keep the node order of `previous`. Layers may shift, and one node may be added."""
     restores_pool: bool = False
     """Whether to grow the KV pool at once to the size that `previous` needed, as far as the seats allow."""
     is_for_speed: bool = False
@@ -101,7 +101,7 @@ def move_seconds(old: Placement, new: Placement, topology: Topology, card: Model
 
 
 def can_shift(placement: Placement) -> bool:
-    """Whether the cuts can be shifted: the placement is a pipeline of several nodes with one seat each."""
+    """Whether layers can shift between stages: the placement is a pipeline of several nodes with one seat each."""
     return placement.strategy == "pipeline" and len(placement.node_ids) == len(placement.seats) > 1
 
 
@@ -123,7 +123,7 @@ def _choice(query: PlanQuery, fastest: Plan, settling: Settling, needed_tokens: 
     if previous and settling.is_for_speed:
         running = checked(query, previous)
         if running and not worth_moving(running.objective_seconds, fastest.objective_seconds):
-            # Skip further searches: nothing will move, and this check runs every 20 s for a busy instance.
+            # No plan is clearly faster, so skip the costly headroom searches. This runs every 20 s for a busy model.
             return fastest, False
         previous = None
     nearest = previous and _nearest(query, previous, fastest.placement)
@@ -137,9 +137,9 @@ def _choice(query: PlanQuery, fastest: Plan, settling: Settling, needed_tokens: 
     if settling.leaves_room and (room < goal or _is_worth_leaving(query, previous, nearest, fastest)):
         other = with_room(query, fastest, needed_tokens)
         wanted = room_tokens(query, other.placement, goal)
-        # If the cuts must move anyway, aim for full context headroom, to avoid a second move. If they could stay, as
-        # after a repair, aim only for `needed_tokens`. The exception is a move that multiplies the headroom by `GROWTH`
-        # and fetches no layers.
+        # If layers must move anyway, aim for full context headroom, to avoid a second move. If they could stay, as
+        # after a failover, aim only for `needed_tokens`. The exception is a move that multiplies the headroom by
+        # `GROWTH` and fetches no layers.
         stays = nearest.placement.seats == previous.seats
         if stays and (
             settling.keeps_order or wanted < GROWTH * room or fetches(query.card, other.placement, query.topology)
@@ -185,7 +185,7 @@ def _fetch_seconds(placement: Placement, topology: Topology, card: ModelCard) ->
 
 
 def _nearest(query: PlanQuery, previous: Placement, like: Placement) -> Plan | None:
-    """The plan that moves the fewest layers of `previous`, with the pool and the formats of `like`."""
+    """The plan that moves the fewest layers of `previous`, with the KV pool size and number formats of `like`."""
     asked = query.constraints
     if (
         previous.model_digest != like.model_digest
@@ -231,7 +231,7 @@ def _orders(same: Placement, like: Placement) -> Iterator[tuple[Placement, list[
 
 
 def _fitted(query: PlanQuery, pipeline: Placement, cuts: list[int]) -> Plan | None:
-    """Shift the cuts until the pipeline fits, dropping its optional parts if necessary."""
+    """Shift layers until the pipeline fits. If necessary, drop its snapshots, MTP head and unneeded vision encoder."""
     for each in (pipeline, replace(pipeline, snapshots=0, mtp=False, vision=query.workload.images)):
         shifted = with_fitted_cuts(each, cuts, query.topology, query.card, query.prefill_chunk_tokens)
         if shifted and (plan := checked(query, shifted)):

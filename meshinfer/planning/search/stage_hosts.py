@@ -51,22 +51,22 @@ A higher value favours fast nodes over nodes that already have the files.
 
 @dataclass(frozen=True, eq=False)
 class StageHost:
-    """A node or tensor group that could run a stage. Compared by identity."""
+    """The cost and memory tables of a node or tensor group that could run a pipeline stage. Compared by identity."""
 
     nodes: tuple[int, ...]
     """Indices of the host's nodes, in rank order for a tensor group."""
     members: int
     """The indices in `nodes` as a bit set."""
     run: tuple[int, ...]
-    """Prefix sums: the cost, in the objective J, of the blocks before each position."""
+    """Prefix sums of the time that each layer block adds to a request (the objective J), in picoseconds."""
     chunk: tuple[int, ...]
-    """Prefix sums of each block's time for one prefill chunk.
+    """Prefix sums of each layer block's time for one prefill chunk.
 
     With several micro-batches in flight, the times instead cover all chunks and decode steps
     (`ObjectiveTerms.at_bottleneck`). So do `chunk_once` and `first_chunk_once`.
     """
     once: int
-    """The cost of a stage's fixed overhead in the objective J."""
+    """The time that a stage's fixed overhead adds to a request (the objective J), whatever its layers."""
     first_once: int
     """Additional cost of the first stage, for the embedding and the vision encoder."""
     last_once: int
@@ -76,25 +76,25 @@ class StageHost:
     first_chunk_once: int
     """Additional time of the first stage in a prefill chunk, for the embedding."""
     latest: tuple[int, ...]
-    """For each start position, the furthest end of a stage that fits on this host, in ascending order.
+    """For each first layer block, the end of the longest range that fits on this host. The values ascend.
 
-    An entry equals its start position if no block fits.
+    An entry equals its own index if not even one block fits.
     """
     soonest: tuple[int, ...]
-    """For each position, the nearest allowed end of a stage that starts there. Ascending."""
+    """For each first layer block, the end of the shortest range that a stage may have. The values ascend."""
     engine: str = DEFAULT_ENGINE
     """The engine for which this host's times were computed."""
 
     @property
     def most_blocks(self) -> int:
-        """Maximum number of blocks that the host can hold. 0 if none fits."""
+        """Maximum number of layer blocks that this node or tensor group can hold. 0 if none fits."""
         return max(map(sub, self.latest, range(len(self.latest))))
 
     def allows(self, start: int, end: int) -> bool:
         return self.soonest[start] <= end <= self.latest[start]
 
     def cost(self, start: int, end: int) -> int:
-        """The cost, in the objective J, of a stage with blocks `[start, end)`."""
+        """The time that a stage with the layer blocks `[start, end)` adds to a request (the objective J)."""
         total = self.run[end] - self.run[start] + self.once
         if start == 0:
             total += self.first_once
@@ -103,7 +103,7 @@ class StageHost:
         return total
 
     def chunk_cost(self, start: int, end: int) -> int:
-        """Time of a prefill chunk in a stage with blocks `[start, end)`."""
+        """Time of a prefill chunk in a stage with the layer blocks `[start, end)`."""
         return self.chunk[end] - self.chunk[start] + self.chunk_once + (self.first_chunk_once if start == 0 else 0)
 
     def capped(self, cap: int) -> StageHost:
@@ -140,7 +140,7 @@ class NodeTraits:
 
 
 class StageHosts:
-    """Creates the hosts of one model and workload, and caches their tables."""
+    """Builds and caches the cost and memory tables (`StageHost`) of nodes and tensor groups, for one model."""
 
     def __init__(
         self,
@@ -166,7 +166,7 @@ class StageHosts:
         self._tables: dict[object, tuple[tuple[int, ...], ...]] = {}
 
     def work(self, arithmetic: Arithmetic, kv_format: KvFormat = "f32") -> ModelWork:
-        """The model's work on engines with this arithmetic and KV format."""
+        """The model's bytes and FLOPs on engines with this float type and KV format."""
         key = arithmetic, kv_format
         if key not in self._works:
             self._works[key] = model_work(with_kv_format(self._card, kv_format), arithmetic, self._activations)
@@ -192,7 +192,7 @@ class StageHosts:
         )
 
     def _furthest(self, traits: NodeTraits, ranks: int) -> tuple[int, ...]:
-        """For each start position, the furthest end that fits into the node's memory.
+        """For each first layer block, the end of the longest range that fits into the node's memory.
 
         The result is cached, because every candidate tensor group with this node needs it.
         """
@@ -202,17 +202,17 @@ class StageHosts:
         return self._reach[key]
 
     def node(self, traits: NodeTraits) -> StageHost:
-        """Build the stage host for a single node."""
+        """Build the cost and memory tables for a single node."""
         return self._make([traits], None)
 
     def times(self, traits: NodeTraits) -> StageHost:
-        """Build the stage host for a single node, with its times but no memory limit."""
+        """Build the cost tables for a single node, without a memory limit."""
         return self._timed([traits], None)
 
     def group(
         self, ranks: Sequence[NodeTraits], inner: LinkSpeed, in_engine: float | None = None, *, in_ring: bool = False
     ) -> StageHost:
-        """Build the stage host for a tensor group.
+        """Build the cost and memory tables for a tensor group.
 
         Args:
             ranks: its nodes in the order of the ranks.
@@ -262,7 +262,7 @@ class StageHosts:
         head = picoseconds(head_seconds(work, stage, terms.batch))
         images = images_per_objective(self._workload) * image_seconds(self._card, speeds[0])
         if terms.further_steps:
-            # Charge the LM head to the last block, which is always in the last stage.
+            # Add the LM head's time to the last layer block, which is always in the last stage.
             chunk = (*chunk[:-1], chunk[-1] + terms.at_bottleneck(0, head))
         return StageHost(
             nodes=tuple(traits.index for traits in ranks),
@@ -287,7 +287,7 @@ class StageHosts:
         seconds_per_byte: tuple[float, ...],
         experts: tuple[NodeSpeed | None, ...],
     ) -> tuple[tuple[int, ...], ...]:
-        """Return prefix sums of the blocks' prefill chunk times and objective costs (`StageHost.chunk` and `.run`)."""
+        """Return prefix sums of the layer blocks' prefill chunk times and request times (`StageHost.chunk`, `.run`)."""
         key = (id(work), speeds, inner, all_reduce, seconds_per_byte, experts)
         if key in self._tables:
             return self._tables[key]
@@ -328,8 +328,8 @@ def with_layer_count(host: StageHost, layers: int, bounds: Sequence[int]) -> Sta
     index = {layer: position for position, layer in enumerate(bounds)}
     ends = [index.get(layer + layers, position) for position, layer in enumerate(bounds)]
     fitting = [end if end <= host.latest[start] else start for start, end in enumerate(ends)]
-    # The searches need `latest` and `soonest` in ascending order. To rule out a start position without breaking that
-    # order, its `latest` is made smaller than its `soonest`.
+    # The searches need the longest and shortest allowed ends (`latest`, `soonest`) in ascending order. To rule out a
+    # start position without breaking that order, its `latest` is made smaller than its `soonest`.
     rising = list(accumulate(fitting, max))
     soonest = [0] * len(bounds)
     following = len(bounds)
@@ -356,7 +356,7 @@ Links = Mapping[tuple[int, int], LinkSpeed]
 
 
 def slowest_between(order: Sequence[int], links: Links) -> LinkSpeed:
-    """The worst latency, bandwidth and software cost between these nodes: every rank waits for all others."""
+    """The worst latency, bandwidth and message overhead between these nodes. An all-reduce waits for the worst link."""
     return LinkSpeed.worst([links[pair] for pair in permutations(order, 2)])
 
 
