@@ -29,7 +29,7 @@ from meshinfer.system.network.adapters import AdapterKind, NetworkAdapter, netwo
 from meshinfer.system.network.sockets import own_host_towards
 
 MAX_ADDRESSES = 16
-"""Maximum addresses to announce. A card can hold 32, but peers dial them in turn, so more would add delay."""
+"""Maximum addresses to announce. A node's card can hold 32, but peers dial them in turn, so more would add delay."""
 
 WILDCARDS = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - only recognised here; never announced
 
@@ -37,7 +37,7 @@ _RANKS: dict[AdapterKind, int] = {"vpn": 1, "bridge": 2}
 _TRANSLATED = ipaddress.ip_network("192.0.0.0/29")
 """Host-internal addresses through which a machine on an IPv6-only network reaches IPv4 hosts (RFC 7335)."""
 _ELSEWHERE = ("192.0.2.1", "2001:db8::1")
-"""Addresses for documentation, which only a default route leads to. Nothing is sent to them."""
+"""Reserved example addresses, for finding the interface with the default route. Nothing is sent to them."""
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -108,7 +108,7 @@ def client_hosts(listen_host: str) -> tuple[str, ...]:
 
 
 def lan_neighbour_hosts(host: str) -> tuple[str, ...]:
-    """An address of each IP family on the interface that has `host`; empty unless that is a LAN or a bridge to one."""
+    """One IPv4 and one IPv6 address of the interface that has `host`. Empty unless it is a LAN or a LAN bridge."""
     for adapter in network_adapters():
         if adapter.kind in {"lan", "bridge"} and host in map(str, found := _usable(adapter)):
             ordered = sorted(found, key=lambda address: _preference(address, 0), reverse=True)
@@ -141,7 +141,7 @@ def lan_interfaces() -> list[ipaddress.IPv4Interface]:
 
 
 def vpn_interfaces() -> list[str]:
-    """The names of the VPN interfaces that have an IPv4 address. The filter skips the tunnels that every Mac has."""
+    """The names of the VPN interfaces. Requiring an IPv4 address skips the system tunnels that every Mac has."""
     return [adapter.name for adapter in network_adapters() if adapter.kind == "vpn" and _ipv4(adapter)]
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 WAITED_SECONDS = 200e-6
-"""A read that took this long waited for the network; a TLS read of buffered data takes 10 µs."""
+"""A socket read that takes this long counts as having waited for the network. Reading buffered data takes 10 µs."""
 MAX_MARKS = 512
 """The maximum number of read timestamps recorded per frame.
 
@@ -33,9 +33,9 @@ class Arrival:
     """Time from the frame's first read to its last."""
     half_bytes: int
     half_seconds: float
-    """Duration of the second half, which begins at the end of a read; 0 if one read returned the whole frame."""
+    """Time to receive the frame's second half, starting at the end of a read. 0 if one read returned everything."""
     waited: bool
-    """Whether the reader waited for the first byte."""
+    """Whether the reader waited for the frame's first byte. If not, the timing may reflect only the socket buffer."""
 
     def tells(self, least_bytes: int) -> bool:
         """Whether this frame is a valid bandwidth sample.
@@ -59,7 +59,7 @@ class Arrivals:
         total = self._marks[-1][0] if self._marks else 0
         self._marks.append((total + count, now))
         if len(self._marks) > MAX_MARKS:
-            # Keep the first mark, where the measured time begins, and the last, which holds the byte count.
+            # Drop every second timestamp, but keep the first (the start time) and the last (the total byte count).
             self._marks = [self._marks[0], *self._marks[1:-1:2], self._marks[-1]]
 
     def end(self) -> Arrival:
@@ -68,9 +68,9 @@ class Arrivals:
         first = self._marks[0][1]
         half, reached = next(mark for mark in self._marks if 2 * mark[0] >= total)
         whole_seconds, half_bytes = end - first, total - half
-        # Clamp the second half's speed. A reader that stalls mid-frame then drains a full buffer, which has shown 8
-        # Gbit/s on a 1 Gbit/s link. Even with slow start, a real second half is at most twice as fast as the whole
-        # frame.
+        # Clamp the speed measured for the frame's second half. A reader that stalls mid-frame then drains a full
+        # buffer, which has shown 8 Gbit/s on a 1 Gbit/s link. Even with TCP slow start, a real second half is at most
+        # twice as fast as the whole frame.
         half_seconds = max(end - reached, whole_seconds * half_bytes / total / MAX_SPEED_UP)
         self._marks = []
         return Arrival(total, whole_seconds, half_bytes, half_seconds, first - self._ready >= WAITED_SECONDS)

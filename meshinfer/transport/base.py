@@ -58,17 +58,17 @@ class GossipReceived:
 
 @dataclass(frozen=True, slots=True)
 class KeyCopied:
-    """Another process has proved that it holds this node's identity key. Sent at each handshake."""
+    """Event: another process has proved that it holds this node's identity key. It recurs at each handshake."""
 
     address: str
-    """`host:port` where that process says it listens."""
+    """The `host:port` at which the process with the copied key claims to listen."""
 
 
 TransportEvent = PeerConnected | PeerDisconnected | GossipReceived | KeyCopied
 Call = Callable[[NodeId, str, bytes, float], Awaitable[bytes]]
 """The signature of an RPC call. Implemented by `Transport.call`, and by `mesh.Mesh.call`, which connects if needed."""
 Handler = Callable[[NodeId, bytes], Awaitable[bytes]]
-"""Takes the calling peer and the request; returns the reply, or raises a MeshinferError, which is sent to the caller."""
+"""An RPC handler: (calling peer, request) → reply. A MeshinferError that it raises is sent to the caller."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class Transport(Protocol):
 
     @property
     def events(self) -> trio.MemoryReceiveChannel[TransportEvent]:
-        """All events, for a single reader. The buffer is bounded: gossip is dropped and counted when it is full."""
+        """Connection and gossip events, for a single reader. Gossip is dropped and counted when the buffer is full."""
         ...
 
     def addresses(self) -> tuple[str, ...]:

@@ -61,7 +61,7 @@ HANDLER_SECONDS = 120.0
 """The time limit for an RPC handler. No caller waits this long, so a handler that reaches it is considered hung."""
 MAX_METHOD_BYTES = 64
 READ_BYTES = 64 * 1024
-"""Size of one read: more than most frames, and as much as one py-libp2p record holds."""
+"""Size of one read from an RPC stream. It exceeds most frames, and equals the largest record of py-libp2p."""
 
 REQUEST, ANSWER, FAILURE = 1, 2, 3
 _HEADER = struct.Struct(">IBI")
@@ -160,7 +160,7 @@ class CallLine:
         self._peer, self._stream = peer, Buffered(stream)
         self._outbox, self._to_write = trio.open_memory_channel[bytes](_OUTBOX_FRAMES)
         self._pending: dict[int, _PendingCall] = {}
-        """Calls by number; a caller that gives up removes its call."""
+        """The RPCs that await a reply, by call number. A caller that gives up removes its entry."""
         self._last_number = 0
         self._at_once = trio.Semaphore(CALLS_AT_ONCE)
         self._retired = False
@@ -168,12 +168,12 @@ class CallLine:
         """Whether the stream is closed. New calls need another `CallLine`."""
 
     async def run(self) -> None:
-        """Send and receive frames until the stream ends or breaks, or is retired and idle."""
+        """Send and receive frames until the stream ends or breaks, or has been replaced and has no pending calls."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._read_answers)
                 await _write_all(self._stream, self._to_write)
-                nursery.cancel_scope.cancel()  # the stream is retired and has no pending calls
+                nursery.cancel_scope.cancel()  # a newer stream has replaced this one, and its last call has ended
         except* Exception as group:  # noqa: BLE001 - any error ends this stream and its calls; the next call opens a new one
             log.debug("calls to %s: %r", self._peer, group.exceptions[0])
         finally:
@@ -281,7 +281,7 @@ class CallServer:
         """
         outbox, to_write = trio.open_memory_channel[bytes](_OUTBOX_FRAMES)
         stream = Buffered(stream)
-        # `to_write` is closed at the end, so that handlers that are still running cannot block on the queue.
+        # Close the reply queue when the stream ends, so that handlers that are still running cannot block on it.
         with to_write:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_write_all, stream, to_write)

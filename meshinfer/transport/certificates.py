@@ -23,7 +23,7 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.system.files import temporary_directory
 from meshinfer.system.privacy import touch_private
 
-# Always valid: pinning identifies the peer, and a laptop whose clock is wrong by years must still be accepted.
+# Certificates never expire: pinning identifies the peer, and a laptop with a wrong clock must still be accepted.
 _NOT_BEFORE = dt.datetime(2000, 1, 1, tzinfo=dt.UTC)
 _NOT_AFTER = dt.datetime(2999, 1, 1, tzinfo=dt.UTC)
 
@@ -35,7 +35,7 @@ class Certificate:
     der: bytes
     """The certificate in DER encoding, which peers pin."""
     pem: bytes = field(repr=False)
-    """Certificate and private key."""
+    """The certificate and its private key, in PEM encoding."""
 
 
 def fingerprint(der: bytes) -> str:
@@ -84,7 +84,7 @@ def server_context(own: Certificate, pinned: Iterable[bytes]) -> ssl.SSLContext:
     If several certificates are pinned, the caller must still check which of them the peer used.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.num_tickets = 0  # a channel is never resumed
+    context.num_tickets = 0  # send no TLS session tickets, because sessions are never resumed
     return _pinning(context, own, pinned)
 
 
@@ -103,7 +103,7 @@ def _pinning(context: ssl.SSLContext, own: Certificate, pinned: Iterable[bytes])
     for der in pinned:
         check_certificate(der)
         _load_anchor(context, der)
-    # The standard library loads keys only from files, so the key is in a private directory for a moment.
+    # The standard library loads keys only from files, so write the key briefly to a private temporary directory.
     with temporary_directory() as directory:
         path = directory / "certificate.pem"
         touch_private(path)

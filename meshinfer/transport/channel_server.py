@@ -1,4 +1,4 @@
-"""Serves TLS channels that an agent offers to other agents, each in a thread: for link probes and for pieces of files."""
+"""Serves direct TLS connections between agents, each in its own thread, for link probes and file transfers."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.runner_control import ExpectChannel
 
 Grant = TypeVar("Grant")
-"""The permission that a channel offer grants to the node that holds it."""
+"""What the holder of a one-time connection token may do, such as a probe's byte budget or which files to read."""
 
 
 class ChannelServer(ABC, Generic[Grant]):
-    """A TLS server for up to `max_channels` channels at once. It keeps the latest `max_offers` unused offers."""
+    """A TLS server for up to `max_channels` connections. It keeps the latest `max_offers` unused one-time tokens."""
 
     def __init__(self, bind_host: str, certificate: Certificate, max_channels: int, max_offers: int) -> None:
         self._bind_host, self._certificate = bind_host, certificate
@@ -29,7 +29,7 @@ class ChannelServer(ABC, Generic[Grant]):
         """Guards `_listener`, `_grants` and `_serving`."""
         self._listener: Listener | None = None
         self._grants: dict[bytes, Grant] = {}
-        """The unused offers by token, oldest first."""
+        """Maps each unused one-time token to what its holder may do, oldest first."""
         self._serving: set[SecureSocket] = set()
 
     @property
@@ -59,7 +59,7 @@ class ChannelServer(ABC, Generic[Grant]):
 
     @abstractmethod
     def _serve(self, secure: SecureSocket, grant: Grant) -> None:
-        """Send the welcome, and serve one channel until it ends."""
+        """Send the `WELCOME` byte that completes the handshake, then serve the connection until it ends."""
 
     def _offer(
         self, certificate_der: bytes, hosts: tuple[str, ...], grant: Grant, lapse_seconds: float
@@ -89,7 +89,7 @@ class ChannelServer(ABC, Generic[Grant]):
     def _run(self, secure: SecureSocket, grant: Grant) -> None:
         try:
             self._serve(secure, grant)
-        except (MeshinferError, OSError):  # the dialler notices that the channel has ended, and reports it
+        except (MeshinferError, OSError):  # not logged: the remote node sees the connection close, and reports it
             pass
         finally:
             with self._lock:

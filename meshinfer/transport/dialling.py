@@ -19,7 +19,7 @@ from meshinfer.wire.routes import MAX_ROUTE_BYTES, RouteReply, RouteRequest, Rou
 CONNECT_SECONDS = 1.5
 """Time limit for a TCP connection to one address, so that a dead address leaves time for the next one."""
 OWN_PORT_SECONDS = 0.5
-"""The TCP connect timeout for a runner's own port, before falling back to its agent's (`transport.shared_port`).
+"""The TCP connect timeout for a runner's own port, before falling back to its agent's port (`transport.shared_port`).
 
 Raising it delays channels that a firewall blocks. Lowering it opens more channels through the agent's port, which adds
 no overhead once they are connected.
@@ -33,12 +33,12 @@ silently drops the packets.
 LOADING_ANSWER_SECONDS = 6.0
 """The TLS handshake timeout for a runner that is loading layers.
 
-It exceeds the 5.25 s for which such a runner may be unresponsive before its own agent declares it dead.
+The timeout exceeds the 5.25 s for which a loading runner may be unresponsive before its agent declares it dead.
 """
 RELAYED_ANSWER_SECONDS = 6.0
 """Time limit for a TLS handshake through a relay, whose process can take seconds to start on a busy laptop."""
 ROUTE_SECONDS = 3.5
-"""The time limit for an agent's search for a route (`transport.router`).
+"""The time limit for an agent to connect to a peer directly, by dial-back or through a relay (`transport.router`).
 
 It must allow for a relayed route, which is tried after 1.5 s and takes up to 11 round trips to set up.
 """
@@ -60,17 +60,17 @@ def place(host: str, offer: ChannelOffer) -> str:
 
 
 def hosts_to_dial(offer: ChannelOffer) -> tuple[str, ...]:
-    """The hosts that a process dials itself. With a route ticket it dials only the first; its agent tries the rest."""
+    """The addresses that a process dials itself. If its agent can route for it (`offer.ticket`), only the first."""
     return offer.hosts[:1] if offer.ticket else offer.hosts
 
 
 def tries_own_port(offer: ChannelOffer) -> bool:
-    """Whether to try the process's own port for `OWN_PORT_SECONDS`, before that of its agent."""
+    """Whether to try the remote process's own port for `OWN_PORT_SECONDS`, before falling back to its agent's port."""
     return not offer.ticket.skips_own_port if offer.ticket else bool(offer.shared_port)
 
 
 def connect_by_agent(ticket: RouteTicket, host: str, *, timed_out: bool) -> socket.socket | None:
-    """Request a connection to the ticket's node from the local agent. None if the agent does not reply. Blocks.
+    """Ask the local agent for a socket to the peer that `ticket` names. Blocks. None if the agent does not reply.
 
     Raises:
         Unanswered: the agents are connected, but no route works.
@@ -89,7 +89,7 @@ def connect_by_agent(ticket: RouteTicket, host: str, *, timed_out: bool) -> sock
 
 
 def await_other_path(ticket: RouteTicket, host: str, is_open: Callable[[], bool]) -> socket.socket | None:
-    """Block until the channel to `host` should move to another path, and return the new connection.
+    """Block until the local agent supplies a socket over a new network path, to replace the connection to `host`.
 
     Returns None if the channel closes or the agent exits first.
     """
@@ -109,7 +109,7 @@ def retry_pauses() -> Iterator[float]:
 
 
 def is_unanswered(failures: Sequence[MeshinferError]) -> bool:
-    """Whether the first address did not answer in this round.
+    """Whether the peer's first address gave no response at all, judging by the `failures` of one round of dials.
 
     Only the first one counts, because it is the address over which the agents reach each other. Another address may
     belong to a different machine or to this one (a bridge that exists on every machine, for example), which then refuses.

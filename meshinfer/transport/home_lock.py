@@ -31,7 +31,7 @@ from meshinfer.system.privacy import make_private_directory
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 0.3
-"""How long a starting agent waits for the lock: `agent_runs`, called by commands, holds it briefly."""
+"""How long a starting agent waits for its home's lock file, which CLI commands hold briefly to check for an agent."""
 LAST_PORT = "agent.port"
 """The name of the file in the home that records the agent's most recent port."""
 
@@ -39,7 +39,7 @@ _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.mode
 _BUILD, _LOOPBACK_API = "agent.build", "agent.loopback"
 
 _homes: dict[str, Path] = {}
-"""The home in which `api_of` has last found each URL."""
+"""Maps each API URL that this process has looked up with `api_of` to its agent's home directory."""
 
 
 @contextmanager
@@ -117,7 +117,7 @@ def pid_of(home: Path) -> int | None:
 
 
 def note_api(home: Path, url: str, loopback_url: str = "") -> None:
-    """Store the URL of the API of the agent in `home`. `one_agent` removes it at the end.
+    """Record the agent's API URL in `home`, so that commands can find it. `one_agent` removes it when the agent exits.
 
     An API on all interfaces has a `loopback_url` too, for when the machine has lost the address in `url`.
     """
@@ -142,13 +142,13 @@ def api_of(home: Path) -> str | None:
 
 
 def home_at(url: str) -> Path | None:
-    """The home whose agent listens at `url` now, among those for which this process has called `api_of`."""
+    """The home directory of the agent that listens at `url`. Only homes already passed to `api_of` are known."""
     url = url.replace("//localhost:", "//127.0.0.1:").rstrip("/")
     return home if (home := _homes.get(url)) and api_of(home) == url else None
 
 
 def listens_beyond_loopback(home: Path) -> bool:
-    """Whether the API of the agent in `home` accepts other machines, even if this one is in no network now."""
+    """Whether the API of the agent in `home` accepts other machines, even while this machine is offline."""
     if (url := api_of(home)) is None:
         return False
     with suppress(OSError):
@@ -174,8 +174,7 @@ def build_of(home: Path) -> InstalledBuild | None:
         return None
     with suppress(OSError, ValueError, KeyError, TypeError):
         noted = json.loads(_read_status(home / _BUILD))
-        # Check the pid, because the file may be left over from a killed agent. Earlier releases do not remove it at
-        # start.
+        # Check the pid, because a killed agent leaves the file behind and older releases do not remove it at start.
         if noted["pid"] == pid:
             return InstalledBuild(*(str(noted[each.name]) for each in fields(InstalledBuild)))
     return InstalledBuild()

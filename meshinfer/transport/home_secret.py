@@ -1,4 +1,4 @@
-"""The home's random secret. On a node without an API key, it stands for the owner and signs browsers' cookies."""
+"""A random secret in the agent's home. Without an API key, it authenticates the owner and signs browser cookies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _BYTES = 32
 
 
 def provide_secret(home: Path) -> str:
-    """The secret, for the agent. A missing, damaged or exposed one is replaced, which only signs browsers out."""
+    """Load the cookie secret. A missing, damaged or exposed one is replaced, which only signs browsers out."""
     if stored := _stored(home):
         return stored
     secret = secrets.token_bytes(_BYTES)
@@ -30,7 +30,7 @@ def provide_secret(home: Path) -> str:
 
 
 def secret_for(url: str) -> str:
-    """The secret of the home whose agent listens at `url`. Empty for any other server, which must not learn it."""
+    """The owner's secret for the local agent at `url`. Empty for any other server, which must not learn it."""
     with suppress(BadInput):
         return _stored(home) if (home := home_at(url)) else ""
     return ""

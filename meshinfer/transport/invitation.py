@@ -103,12 +103,12 @@ def inviting_addresses(announced: Iterable[str]) -> tuple[str, ...]:
 
 
 def store_addresses(home: Path, mesh_id: str, addresses: tuple[str, ...]) -> None:
-    """Replace the addresses of the previous invitation. Raises BadInput if the home is not writable."""
+    """Store an invitation's addresses in place of earlier ones. Raises BadInput if the home is not writable."""
     write_secret(home / _FILE_NAME, json.dumps({"mesh_id": mesh_id, "addresses": addresses}).encode(), replace=True)
 
 
 def stored_addresses(home: Path, mesh_id: str) -> tuple[tuple[str, ...], int]:
-    """The addresses of the latest invitation, and when they were stored. Empty if they are damaged or of another mesh."""
+    """The stored invitation's addresses and the file's mtime. Empty if it is damaged or belongs to another mesh."""
     path = home / _FILE_NAME
     with suppress(OSError, ValueError):
         match read_state(path, dict[str, object]):

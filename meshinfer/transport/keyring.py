@@ -29,15 +29,15 @@ class Keyring:
         self.current = current
         self.members: Collection[NodeId] = ()
         self.removed: Collection[NodeId] = ()
-        """Nodes that were removed from the mesh. No key admits them."""
+        """Nodes that were removed from the mesh. They are refused even if they know the current mesh key."""
         self.stale: dict[NodeId, trio.Event] = {}
         """The members that authenticated with an outdated key, each with an event that is set once it has the current key."""
         self.on_rejection: Callable[[NodeId], None] = lambda _peer: None
         """Called when a peer says that this node was removed."""
         self.on_spent_identity: Callable[[], None] = lambda: None
-        """Called instead of `on_rejection` if this node rejoined with the current key but under its removed identity."""
+        """Called instead of `on_rejection` if this node has the current mesh key, but its node id was removed."""
         self.on_proof: Callable[[NodeId, MeshKey], None] = lambda _peer, _key: None
-        """Called when a peer has proved a key, before its connection is used."""
+        """Called when a peer has proved that it knows a mesh key, before its connection is used."""
         self.on_other_protocol: Callable[[NodeId, int], None] = lambda _peer, _version: None
         """Called when the handshake refuses a peer because of its protocol version."""
         self.on_change: list[Callable[[], None]] = []
@@ -45,7 +45,7 @@ class Keyring:
 
     @property
     def mesh_ids(self) -> tuple[str, ...]:
-        """The ids of the current key and of the earlier ones."""
+        """The public mesh ids that derive from the current mesh key and from the keys that it replaced."""
         return tuple(key.mesh_id for key in (self.current, *self._earlier))
 
     def keys_for(self, peer: NodeId) -> tuple[MeshKey, ...]:
@@ -56,7 +56,7 @@ class Keyring:
         return peer not in self.removed and any(each.mesh_id == key.mesh_id for each in self.keys_for(peer))
 
     def rejected(self, peer: NodeId, *, has_current_key: bool) -> None:
-        """Call this when `peer` says that this node was removed."""
+        """Handle `peer`'s report that this node was removed from the mesh, by running the matching callback."""
         if has_current_key:
             self.on_spent_identity()
         else:
@@ -75,7 +75,7 @@ class Keyring:
                 raise Refused("the caller does not have the current mesh key")
 
     def change(self, keys: Iterable[MeshKey]) -> None:
-        """Replace all keys. The first is the current one."""
+        """Replace all mesh keys. The first of `keys` becomes the current key, and the others are the earlier ones."""
         before, (self.current, *earlier) = self.current, keys
         self._earlier = tuple(earlier)
         if self.current.mesh_id != before.mesh_id:

@@ -47,7 +47,7 @@ Role = Literal["dialler", "acceptor"]
 
 
 class NotProved(Exception):
-    """The other side is not a member of this mesh or speaks another version. The text says which."""
+    """The peer is not a member of this mesh, or speaks another protocol version. The error message says which."""
 
 
 class OtherProtocol(NotProved):

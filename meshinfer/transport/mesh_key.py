@@ -170,7 +170,7 @@ class MeshKey:
 
 @functools.lru_cache(maxsize=4 * MAX_EARLIER_CODES)
 def key_of(code: str) -> MeshKey:
-    """Derive the mesh key from a roster's join code. The first call for each code blocks for 0.1 s."""
+    """Derive the mesh key from a stored join code. The first call for each code blocks for 0.1 s."""
     return MeshKey.from_join_code(JoinCode(tuple(code.split("-"))))
 
 
@@ -182,11 +182,11 @@ class OwnMesh:
     code: JoinCode | None
     """The mesh's join code, or None for the open mesh."""
     source: Literal["made", "home", "file", "environment", "open"]
-    """Where the code came from. If it is newly `made`, the caller must store it with `remember` and show it."""
+    """Where the join code came from. If it is newly `made`, the caller must store it with `remember` and show it."""
     addresses: tuple[str, ...] = ()
     """The inviter's addresses, if the code was given as part of an invitation."""
     roster: Roster | None = None
-    """The stored roster, or an empty one for a new mesh. None if the home has never had a roster."""
+    """The stored member list, or an empty one for a new mesh. None if this node has never stored one."""
     earlier_keys: tuple[MeshKey, ...] = ()
 
 
@@ -213,7 +213,7 @@ def load_or_make(
 
 
 def remember(home: Path, made: OwnMesh) -> None:
-    """Store a new code for the next start. Does nothing for a code that was not made just now.
+    """Store a newly generated join code for the next start. Does nothing for a code from any other source.
 
     If `join` has stored another code in the meantime, that one is kept and used from the next start on.
 
@@ -232,8 +232,7 @@ def join(home: Path, text: str) -> OwnMesh:
     """
     code = parse_join_code(text, suggest=True)
     with suppress(BadInput):  # a damaged file is replaced
-        # When switching to another mesh, create an empty roster, so that the previous mesh's laptops do not count as
-        # members.
+        # When joining another mesh, start an empty member list, so that the old mesh's laptops are not members.
         if _stored_code(home) not in {None, code}:
             write_secret(home / _ROSTER_FILE, msgspec.json.encode(Roster(code.reveal())), replace=False)
     write_secret(home / _CODE_FILE, f"{code.reveal()}\n".encode(), replace=True)
@@ -255,27 +254,27 @@ def remembered_code(home: Path) -> JoinCode | None:
 
 
 def store_roster(home: Path, roster: Roster) -> None:
-    """Store `roster`, then update an outdated join code file. Blocks.
+    """Store the member list `roster`, then update an outdated join code file. Blocks.
 
     Raises:
         BadInput: the home is not writable.
     """
     write_secret(home / _ROSTER_FILE, msgspec.json.encode(roster), replace=True)
-    with suppress(BadInput):  # A failure here is harmless, because the roster also holds the code.
+    with suppress(BadInput):  # harmless if it fails, because the member list also holds the join code
         if roster.earlier_codes and (stored := _stored_code(home)) and stored.reveal() in roster.earlier_codes:
             write_secret(home / _CODE_FILE, f"{roster.code}\n".encode(), replace=True)
 
 
 @dataclass(frozen=True, slots=True)
 class OwnRemoval:
-    """A member's report that this node's identity was removed."""
+    """A member's report that this node was removed from the mesh."""
 
     reporter: NodeId
     mesh_id: str
     """This node's mesh id when it received the report."""
 
     def is_from(self, keys: Iterable[MeshKey]) -> bool:
-        """Whether the removal was reported under one of `keys`. False after joining with a new code."""
+        """Whether this node used one of `keys` when it was removed. False after it has joined with a new join code."""
         return any(key.mesh_id == self.mesh_id for key in keys)
 
 
@@ -301,7 +300,7 @@ def _stored_code(home: Path) -> JoinCode | None:
 
 
 def _roster_with(home: Path, code: JoinCode) -> Roster | None:
-    """The stored roster, if `code` is its current or an earlier join code; otherwise None."""
+    """The stored member list, if `code` is its mesh's current or an earlier join code. Otherwise None."""
     roster = _stored_roster(home)
     return roster if roster and code.reveal() in roster.codes else None
 

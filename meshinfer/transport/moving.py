@@ -23,7 +23,8 @@ from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import MIB
 
 KEPT_BYTES = 6 * MIB
-"""Sent bytes retained for retransmission after a move. It must cover a send buffer: 4 MiB on Linux and macOS.
+"""Sent bytes retained for resending after a channel switches connections. It must cover a send buffer: 4 MiB on Linux
+and macOS.
 
 Raising it costs memory on every channel that has sent that much.
 """
@@ -33,9 +34,9 @@ MOVE_SECONDS = 2.0
 
 
 def move_token(token: bytes) -> bytes:
-    """Derive the token that authorises moving a channel from the `token` that opened it.
+    """From the `token` that opened a channel, derive the token that authorises migrating it to another connection.
 
-    Valid until the channel closes.
+    The derived token stays valid until the channel closes.
     """
     return hashlib.sha256(b"move" + token).digest()
 

@@ -128,7 +128,7 @@ async def open_origin_channel(
         for pause in retry_pauses():
             attempts: list[MeshinferError] = []
             for host in hosts_to_dial(offer):
-                # Save this round's failures so far, because the timeout may interrupt it.
+                # Save the errors of this round of dials so far, to report them if the timeout interrupts the round.
                 failures = attempts or failures
                 try:
                     plain, seconds = await _connect(host, offer)
@@ -151,7 +151,7 @@ async def open_origin_channel(
 
 
 async def _connect(host: str, offer: ChannelOffer) -> tuple[trio.SocketStream, float]:
-    """Connect to the runner's own port, or through its agent's port if a firewall blocks the first.
+    """Connect to the runner's own port or, if a firewall blocks that port, through the port of the runner's agent.
 
     Returns the stream and the timeout to use for its TLS handshake.
     """
@@ -213,14 +213,14 @@ async def _movable(
             raise PeerLost(f"no channel: {error}") from error
         except trio.Cancelled:
             with contextlib.suppress(OSError):
-                plain.socket.shutdown(socket.SHUT_RDWR)  # ends the thread's handshake
+                plain.socket.shutdown(socket.SHUT_RDWR)  # aborts the TLS handshake in the abandoned thread
             raise
     assert isinstance(secure, MovableSocket)
     return _MovableStream(secure)
 
 
 class _MovableStream(trio.abc.Stream):
-    """A trio stream over a `MovableSocket`. It never blocks the event loop while another thread moves the socket."""
+    """A trio stream over a `MovableSocket`. It never blocks the event loop while a thread migrates the connection."""
 
     def __init__(self, secure: MovableSocket) -> None:
         self._secure = secure
@@ -248,13 +248,13 @@ class _MovableStream(trio.abc.Stream):
     async def _do(self, call: Callable[[], int | None], wait: Callable[[int], Awaitable[None]]) -> int:
         await trio.lowlevel.checkpoint()
         while self._secure.is_open:
-            # Fetch the descriptor before the call, because a move wakes only waiters on the old descriptor.
+            # Get the descriptor before the I/O call: a migration in between wakes only waiters on the old descriptor.
             descriptor = self._secure.fileno()
             try:
                 if (count := call()) is not None:
                     return count
                 if self._secure.is_moving or self._secure.is_stranded:
-                    await trio.sleep(0.005)  # a move takes one round trip
+                    await trio.sleep(0.005)  # migrating to the new connection takes one round trip
                 else:
                     with trio.move_on_after(MOVABLE_POLL_SECONDS):
                         await wait(descriptor)

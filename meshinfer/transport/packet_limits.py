@@ -1,6 +1,6 @@
 """Opens TCP connections with small packets to the hosts whose path loses large ones (`mesh.stalls` finds them).
 
-Only the agent knows the limits. So it opens the channels of its processes to such a host too (`transport.router`).
+Only the agent knows the limits, so it also opens such connections for its child processes (`transport.router`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _MAX_HOSTS = 256
 
 
 class PacketLimits:
-    """The size of the largest IP packet for each IP address. 0 means no limit."""
+    """Packet size limits by remote IP address, for paths that silently drop large packets. 0 means no limit."""
 
     def __init__(self) -> None:
         self._bytes: dict[str, int] = {}
@@ -28,7 +28,7 @@ class PacketLimits:
         return self._bytes.get(host.partition("%")[0], 0)
 
     def set(self, host: str, packet_bytes: int) -> None:
-        """Set the limit for new connections."""
+        """Set the maximum packet size for new connections to `host`. 0 removes the limit."""
         host = host.partition("%")[0]
         self._bytes.pop(host, None)
         if packet_bytes:
@@ -37,7 +37,7 @@ class PacketLimits:
             del self._bytes[next(iter(self._bytes))]
 
     async def connect(self, host: str, port: int) -> trio.SocketStream:
-        """As `trio.open_tcp_stream`, within the limit of `host`."""
+        """Open a TCP connection as `trio.open_tcp_stream` does, with the packet size limit for `host`."""
         if not self.of(host):
             return await trio.open_tcp_stream(host, port)
         with ExitStack() as on_error:
@@ -50,6 +50,6 @@ class PacketLimits:
         return stream
 
     def apply(self, connection: trio.socket.SocketType, host: str) -> None:
-        """Limit a connection with `host`. An accepted one needs this if the dialler could limit only its own packets."""
+        """Limit a socket's packets to `host`. Accepted sockets need this too: macOS diallers limit only their own."""
         if packet_bytes := self.of(host):
             limit_packets(connection.setsockopt, connection.family, packet_bytes)

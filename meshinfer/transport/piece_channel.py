@@ -31,10 +31,10 @@ from meshinfer.wire.messages import ChannelOffer
 MAX_CHANNELS = 16
 """The maximum number of nodes that fetch from this node at once. More would only share the same bandwidth."""
 LAPSE_SECONDS = 10.0
-"""An offer expires after this time."""
+"""An offer to send pieces expires if the other node has not connected within this time."""
 DIAL_SECONDS = 3.0
 IDLE_SECONDS = 30.0
-"""A channel is closed after this long without a request or progress.
+"""The sender closes a file transfer's connection after this long without a request or progress.
 
 The limit leaves ample time for a receiver that is slowed down by verifying or storing pieces.
 """
@@ -45,9 +45,9 @@ MAX_PIECES = 65_536
 _BLOCK_BYTES = 256 * 1024
 """Pieces are received, verified and written in blocks of this size, which stay in the processor's cache."""
 _SLICE_BYTES = 32 * 1024
-"""A process with a low priority yields the processor after this many bytes, which takes 0.1 ms.
+"""A low-priority transfer process yields the CPU after this many bytes, which take 0.1 ms to handle.
 
-Otherwise Linux preempts it only at the next timer tick, up to 4 ms after a runner needs it.
+Otherwise Linux preempts the process only at the next timer tick, up to 4 ms after a runner needs the CPU.
 """
 QUEUED_BYTES = 128 * 1024
 """The bytes that a transfer may queue at the network bottleneck, which delay tokens and gossip by 1 ms at 1 Gbit/s.
@@ -55,13 +55,13 @@ QUEUED_BYTES = 128 * 1024
 Lowering it slows down transfers when this machine is busy.
 """
 _UNPACED_QUEUE_SECONDS = 0.05
-"""Extra queueing delay that the receive window allows an unpaced transfer.
+"""Extra queueing delay that the TCP receive window allows for a file transfer that is not being throttled.
 
 On Wi-Fi, jitter, retransmissions and a busy receiver make the usual round trip several times the minimum. A window
 sized for the minimum would lower the measured rate, which would in turn shrink the window further.
 """
 _LONGEST_PAUSE_SECONDS = 1.0
-"""The longest pause in a paced transfer.
+"""The longest pause in a file transfer that is throttled to leave the network to inference.
 
 Pauses are proportional to receive time, so without this cap a network stall would be followed by a pause three times as
 long.
@@ -93,7 +93,7 @@ class _Grant:
 
 
 class PieceServer(ChannelServer[Callable[[], ReadPiece]]):
-    """This node's end of all channels: it offers pieces to other nodes, and fetches from them."""
+    """This node's end of all file transfers: it serves pieces of model files to other nodes, and fetches theirs."""
 
     def __init__(self, bind_host: str, certificate: Certificate | None = None) -> None:
         super().__init__(bind_host, certificate or make_certificate(), MAX_CHANNELS, 2 * MAX_CHANNELS)
@@ -101,7 +101,7 @@ class PieceServer(ChannelServer[Callable[[], ReadPiece]]):
 
     @property
     def has_urgent_offers(self) -> bool:
-        """Whether a foreground transfer, as opposed to a spare copy, is running or has an unexpired offer."""
+        """Whether a transfer that a model waits for, rather than a background copy, is running or about to start."""
         return any(grant.is_open for grant in self._urgent)
 
     def offer(
@@ -143,7 +143,7 @@ class PieceServer(ChannelServer[Callable[[], ReadPiece]]):
 
 
 class PieceChannel:
-    """The dialler's end of a piece channel. Only `shut_down` may be called from another thread."""
+    """The receiving end of a model file transfer. Only `shut_down` may be called from another thread."""
 
     def __init__(self, secure: SecureSocket) -> None:
         self._secure = secure
@@ -210,7 +210,7 @@ class PieceChannel:
 
 def pacing_seconds(busy_seconds: float, network_share: float) -> float:
     """The pause after receiving for `busy_seconds`, so that a transfer takes this share of the time."""
-    # On a slow link, a share of a few percent needs longer pauses.
+    # Allow longer pauses if the transfer may use under 5 % of the time. A slow link would otherwise exceed that.
     longest = _LONGEST_PAUSE_SECONDS * (3 if network_share < 0.05 else 1)
     return min(busy_seconds * (1 / network_share - 1), longest)
 

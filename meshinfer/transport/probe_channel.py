@@ -58,14 +58,14 @@ ENOUGH_SECONDS = 1.0
 """On a slow link, stop measuring latency after this time, provided that three round trips are done."""
 FIRST_BURST_BYTES = 64 * KIB
 MAX_BURST_BYTES = 8 * MIB
-"""Size of the largest burst: 67 ms at 1 Gbit/s. Raising it measures fast links better, at a proportional cost."""
+"""A bandwidth probe's largest burst: 67 ms at 1 Gbit/s. More measures fast links better, at a proportional cost."""
 BURST_SECONDS = 0.025
-"""Minimum duration of a burst's second half: ten times the usual scheduling delays."""
+"""Minimum duration of the timed second half of a bandwidth probe's burst: ten times the usual scheduling delay."""
 SEARCH_SECONDS = 2.5
-"""Time after which no further burst starts in a direction. High-latency probes would otherwise time out."""
+"""Time per direction after which a bandwidth probe starts no more bursts, so that high-latency probes finish."""
 MAX_GROWTH = 16
 DOUBTED_BYTES = 256 * KIB
-"""A burst of at most this size is repeated once if it seems slow enough to end the probe. The faster result counts.
+"""A bandwidth burst up to this size is repeated once if it is slow enough to end the probe. The faster result counts.
 
 Small bursts are sensitive to scheduling: while agents were starting, a 25 ms delay made a 40 Mbit/s link measure as 9
 Mbit/s.
@@ -83,13 +83,13 @@ PROBE_SECONDS = 15.0
 At 10 Mbit/s, bursts stop growing at 128 KiB, whereas 8 MiB in both directions would take 13 s.
 """
 LAPSE_SECONDS = 10.0
-"""An offer expires after this time."""
+"""An offer to be probed expires if the other node has not connected within this time."""
 MAX_SERVED = 4
 """Probes that a node serves at once, each in a thread. More would distort each other's results."""
 MAX_OFFERS = 64
 """Maximum number of unused probe offers to keep."""
 _BLOCK_BYTES = 64 * KIB
-"""A burst repeats a random block of this size.
+"""A bandwidth probe's payload repeats a random block of this size.
 
 The block exceeds a link's compression window, so it cannot be compressed.
 """
@@ -111,10 +111,10 @@ class LinkMeasurement:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Acceptor → dialler: the timing of a received frame."""
+    """The probed node's acknowledgement of a frame, with the timing of its arrival."""
 
     cpu_seconds: Annotated[float, between(0, 1e9)]
-    """CPU time of the acceptor's thread since its start."""
+    """Total CPU time of the thread that answers the probe."""
     whole_seconds: Annotated[float, between(0, 3600)]
     half_bytes: Annotated[int, between(0, 2**40)]
     half_seconds: Annotated[float, between(0, 3600)]
@@ -122,13 +122,13 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class SendMe:
-    """Dialler → acceptor: requests a frame of this size."""
+    """Asks the probed node to send a frame of this size, to measure the bandwidth in the reverse direction."""
 
     byte_count: Annotated[int, between(4, MAX_BURST_BYTES)]
 
 
 class ProbeListener(ChannelServer[int]):
-    """This node's end of all probes: it offers channels to other nodes, and measures over the channels that they offer."""
+    """This node's end of all link probes: it lets other nodes measure their links to it, and measures its own."""
 
     def __init__(self, bind_host: str) -> None:
         super().__init__(bind_host, make_certificate(), MAX_SERVED, MAX_OFFERS)
@@ -193,7 +193,7 @@ class ProbeListener(ChannelServer[int]):
 
     def _serve(self, secure: SecureSocket, grant: int) -> None:
         """Serve one probe. `grant` is the number of bytes that its bursts may use."""
-        with suppress(ValueError):  # the dialler notices that the probe has ended, and reports it
+        with suppress(ValueError):  # not logged: the probing node sees the connection close, and reports it
             secure.send_all(WELCOME, DIAL_SECONDS)
             _answer(_Wire(secure, time.monotonic() + PROBE_SECONDS), LATENCY_BYTES + grant, self._count)
 
@@ -240,7 +240,7 @@ _Burst = Callable[[int], tuple[int, float]]
 
 
 class _Dialler:
-    """The dialler's side: sends the commands and computes the result."""
+    """The measuring side of a link probe. It drives the exchange, and computes latency and bandwidth."""
 
     def __init__(self, wire: _Wire) -> None:
         self._wire = wire
@@ -319,7 +319,7 @@ class _Dialler:
 
 
 def _answer(wire: _Wire, allowed_bytes: int, count: Callable[[int], None]) -> None:
-    """The acceptor's side, until the dialler closes the connection or exceeds `allowed_bytes`.
+    """Answer a link probe until the measuring node closes the connection or exceeds `allowed_bytes`.
 
     `count` is called with the size of every frame.
     """

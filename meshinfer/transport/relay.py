@@ -16,7 +16,7 @@ from meshinfer.system.processes import MessageSocket, parent_socket
 
 BUFFER_BYTES = 256 * 1024
 IDLE_SECONDS = 10.0
-"""The process ends after at most this time without connections."""
+"""The relay process exits after at most this time without connections."""
 LINGER_SECONDS = 5.0
 """After one direction of a relayed connection closes, the other may continue for this long."""
 
@@ -51,7 +51,7 @@ def _copy(source: socket.socket, target: socket.socket, ended: threading.Event) 
 
 
 def main(descriptor: str) -> None:
-    """Relay pairs of connections from the agent. Each empty message carries one, and each pair is acknowledged."""
+    """Relay the socket pairs that the agent passes in, one socket per empty message. Each pair is acknowledged."""
     agent = MessageSocket(parent_socket(descriptor), 0)
     prefer_low_latency()
     with suppress(EOFError, OSError):  # the agent has exited

@@ -67,10 +67,10 @@ STAGGER_SECONDS = 0.25
 RELAY_AFTER_SECONDS = 1.5
 """Delay before a relay is tried. It lets a direct dial survive one lost SYN, as a relayed channel is slower."""
 SKIP_SECONDS = 600.0
-"""After a timeout at a process's own port, channels to that node go straight to its agent's port for this long."""
+"""After a dial to a remote process's own port times out, connections to its node use the agent's port for this long."""
 RELAYS_TRIED = 3
 MOVE_POLL_SECONDS = 1.0
-"""The interval at which open channels check whether their link's path has changed.
+"""How often open connections check whether traffic to their peer should switch to another network path.
 
 `Router.reconsider` skips the wait.
 """
@@ -100,7 +100,7 @@ class Directory(Protocol):
 
 
 class SocketTransport(Transport, Protocol):
-    """A transport that takes sockets which it has not opened itself. `Libp2pTransport` describes each method."""
+    """A transport that can also run over sockets that others have opened. `Libp2pTransport` describes each method."""
 
     def accept(self, stream: trio.SocketStream) -> None: ...
     async def connect_over(self, stream: trio.SocketStream, peer: NodeId, relay: NodeId | None) -> None: ...
@@ -115,7 +115,7 @@ class _Attempt:
 
 
 class Router:
-    """Connects this node to members, dials back for them, and relays between them."""
+    """Connects this node to other members despite firewalls, and helps them by dialling back and relaying."""
 
     def __init__(self, transport: SocketTransport, shared_port: SharedPort, keyring: Keyring) -> None:
         self._transport, self._shared_port, self._keyring = transport, shared_port, keyring
@@ -153,7 +153,7 @@ class Router:
     def ticket(self, peer: NodeId, *, is_exact: bool = False) -> RouteTicket | None:
         """A ticket with which a local process can request connections to `peer`; None if the router is not running."""
         skips = self._route(peer) != DIRECT or trio.current_time() < self._skips_until.get(peer, -math.inf)
-        if self._address and self.packet_limits:  # a process that dialled by itself would use full-size packets
+        if self._address and self.packet_limits:  # only the agent can dial with a reduced packet size
             skips |= any(self.packet_limits.of(parse_address(each)[0]) for each in self._directory.addresses(peer))
         return RouteTicket(self._address, self._secret, peer, skips, is_exact) if self._address else None
 
@@ -175,7 +175,7 @@ class Router:
         await self._transport.connect_over(stream, peer, relay)
 
     def reconsider(self) -> None:
-        """Make open channels check their path at once. Call this when `host_in_use` may have changed."""
+        """Make open channels check at once whether to switch paths. Call this when `host_in_use` may have changed."""
         self._open_channels.unpark_all()
 
     async def move(self, peer: NodeId, host: str) -> None:
@@ -191,7 +191,7 @@ class Router:
         await self._transport.connect_over(await self._dial(host, port, self._token_of(peer)), peer, None)
 
     async def passes(self, peer: NodeId, host: str, port: int, packet_bytes: int) -> bool | None:
-        """Try packets of one size on a new connection to the port of `peer`. See `transport.shared_port.echoes`."""
+        """Test whether packets of one size reach `peer` and return. The result is that of `shared_port.echoes`."""
         with suppress(OSError, trio.TooSlowError):
             with trio.fail_after(CONNECT_SECONDS):
                 stream = await trio.open_tcp_stream(host, port)
@@ -216,7 +216,7 @@ class Router:
         with suppress(OSError), ExitStack() as unless_used:
             unless_used.enter_context(stream.socket)
             if stream.socket.getpeername()[0] != host:
-                # Wait briefly: if the peer was only busy, it will reply on the old path too.
+                # Wait briefly before switching: a peer that was only busy will also reply at its old address.
                 await trio.sleep(STAGGER_SECONDS / 2)
                 if is_needed():
                     unless_used.pop_all()
@@ -236,7 +236,7 @@ class Router:
 
     def _dials(self, addresses: Sequence[str], token: bytes) -> list[_Attempt]:
         def delay_seconds(index: int, host: str) -> float:
-            # Prefer a dial-back if only the other end's dial can limit the packets in both directions.
+            # Where this OS limits only sent packets, let the peer dial back first, so that both directions are limited.
             is_second_choice = LIMITS_ONLY_SENT_PACKETS and self.packet_limits.of(host)
             return CONNECT_SECONDS + STAGGER_SECONDS if is_second_choice else min(index, 4) * STAGGER_SECONDS
 
@@ -247,7 +247,7 @@ class Router:
         ]
 
     async def _dial(self, host: str, port: int, token: bytes) -> trio.SocketStream:
-        """Connect and greet. The greeting detects another machine at this address, such as the host of a NAT."""
+        """Connect and exchange tokens. That detects a different machine at this address, such as a NAT's host."""
         try:
             with trio.fail_after(CONNECT_SECONDS):
                 stream = await self.packet_limits.connect(host, port)
@@ -269,7 +269,7 @@ class Router:
             after = 0.0 if relay == known.relay else RELAY_AFTER_SECONDS + index * STAGGER_SECONDS
             attempts.append(_Attempt(after, Route("relayed", relay), partial(self._through, relay, peer)))
         route, stream = await _race(attempts)
-        if self.control_relay(peer):  # Do not cache the route: it holds only as long as the agents' relayed connection.
+        if self.control_relay(peer):  # Cache no route: it is valid only while the agents' own link is relayed.
             self._routes.pop(peer, None)
         elif route != self._route(peer):
             self._routes[peer] = route

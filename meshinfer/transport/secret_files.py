@@ -43,7 +43,7 @@ def read_secret(path: Path, max_bytes: int = MAX_SECRET_BYTES) -> bytes | None:
                     do=f"run `{exposed.command}` if nobody else had access to this machine; else delete it, "
                     "and a new one is created",
                 )
-            # The file may still be readable by parsers if an earlier release or the user wrote it.
+            # Hide the file from sandboxed document parsers, in case the user or an older release wrote it.
             hide_from_parsers(path)
             content = file.read(max_bytes + 1)
     except FileNotFoundError:

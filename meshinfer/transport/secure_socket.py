@@ -35,10 +35,10 @@ SEND_STALL_SECONDS = 30.0
 MOVABLE_POLL_SECONDS = SHUTDOWN_POLL_SECONDS or 1.0
 """The longest wait on a `MovableSocket`'s descriptor before retrying.
 
-The limit is needed because a failed move drains the socket into a buffer without waking the readers.
+The limit is needed because a failed migration drains the socket into a buffer without waking the readers.
 """
 _STRANDED_SECONDS = 5.0
-"""How long a stream whose local address has gone waits to be moved. It covers reconnecting the agents and the channel.
+"""How long a stream that lost its local IP address waits for the agents, and then the channel, to reconnect.
 
 Windows aborts such connections, whereas macOS and Linux leave them silent.
 """
@@ -50,7 +50,7 @@ class SecureSocket:
 
     def __init__(self, tls: ssl.SSLSocket) -> None:
         self._lock = threading.Lock()
-        """Held during every call into OpenSSL; none of them blocks."""
+        """Held during every call into OpenSSL. The socket is non-blocking, so no such call waits."""
         self._use(tls)
 
     def _use(self, tls: ssl.SSLSocket) -> None:
@@ -192,24 +192,24 @@ class MovableSocket(SecureSocket):
 
     @property
     def is_connected(self) -> bool:
-        """False once the connection has ended, even if its user has not closed it. A stranded stream may still move."""
+        """Whether the stream is connected, or has lost its local IP address and still waits for a new connection."""
         with contextlib.suppress(OSError):
             return self.is_open and bool(self._tls.getpeername())
         return self._strands()
 
     @property
     def is_stranded(self) -> bool:
-        """Whether the stream waits for another connection. Its descriptor is then always ready, so do not poll it."""
+        """Whether the stream has lost its IP address and waits for a new connection. Polling it would then spin."""
         return self._stranded_until is not None and self.is_open and time.monotonic() < self._stranded_until
 
     def _strands(self) -> bool:
-        """Whether the end of the connection is not the stream's end, because this machine has only lost its address."""
+        """Check whether a connection ended because the local IP address is gone. If so, wait for a new connection."""
         if self._stranded_until is None and self.is_open and has_lost_address(self._bound_host):
             self._stranded_until = time.monotonic() + _STRANDED_SECONDS
         return self.is_stranded
 
     def _transfer(self, call: Callable[[Any], int], data: memoryview) -> int:
-        """Send or receive on the connection. While the stream is stranded, this behaves as if the peer were silent."""
+        """Send or receive. After the local IP address is lost, report would-block until a new connection arrives."""
         if self.is_stranded:
             raise ssl.SSLWantReadError
         try:
@@ -288,8 +288,8 @@ class MovableSocket(SecureSocket):
                 super().shut_down()  # wakes the threads that wait for the old connection
                 self._previous, self._unsent, self.is_moving = self._tls, unsent, False
                 self._use(tls)
-        # Resend in a background thread. The next send would also flush these bytes, but the caller may never send
-        # again.
+        # Resend the bytes lost with the old connection in a background thread. The next send would also flush them, but
+        # the caller may never send again.
         if unsent:
             threading.Thread(target=self._resend_all, args=(tls,), name="resend", daemon=True).start()
 
@@ -306,7 +306,7 @@ class MovableSocket(SecureSocket):
     def _empty_socket(self) -> bytes:
         """Drain the socket into `_unread`. Returns the total count of received bytes, encoded for the peer."""
         with self._lock:
-            with contextlib.suppress(OSError, ValueError):  # nothing more is there, or the connection has ended
+            with contextlib.suppress(OSError, ValueError):  # the socket is empty, or the connection has ended
                 while data := self._tls.recv(_RECORD_BYTES):
                     self._unread += data
                     self._received_bytes += len(data)

@@ -34,28 +34,28 @@ from meshinfer.transport.dialling import ANSWER_SECONDS, RELAYED_ANSWER_SECONDS
 from meshinfer.transport.packet_limits import PacketLimits
 
 Take = Callable[[socket.socket], Awaitable[None]]
-"""Takes over a connection. The callee owns the socket."""
+"""A callback that takes ownership of an accepted socket."""
 
 TOKEN_BYTES = 32
 _HALF = TOKEN_BYTES // 2
 _GREETS = b"\x00"
 _GREETING = struct.Struct(f">c{_HALF}s64s")
-"""Layout of a greeting: the byte `_GREETS`, half a token, and the id of the relaying node, if any."""
+"""Layout of a routed connection's first message: the byte `_GREETS`, half a token, and the relay's node id, if any."""
 _ECHO = b"*"
-"""In place of a relay's id, and followed by a number: asks for an echo in pieces of that many bytes.
+"""Marks a greeting as a packet size test. It replaces the relay's id, and is followed by the bytes per echoed packet.
 
-The acceptor agrees by sending its half of the token backwards.
+The acceptor confirms the test by sending its half of the token reversed.
 """
 _ECHO_BYTES = 9000
-"""The length of an echo at any packet size. It fills a jumbo frame."""
+"""Total bytes that a packet size test echoes, whatever the packet size. They fill one jumbo frame."""
 _ECHO_SECONDS = 4.5
-"""The acceptor's time limit for an echo. It ends before the limit for admission, after which the dialler counts as refused."""
+"""The acceptor's time limit for a packet size test. At 5 s, the dialler would be counted as a refused stranger."""
 _TCP_OPTIONS_BYTES = 12
 _TLS_HANDSHAKE, _CLIENT_HELLO, _SERVER_NAME = 0x16, 1, 0
 _LONGEST_HELLO = 8 * 1024
 """Size limit for a TLS ClientHello. Python's take 0.3 KB, or 1.8 KB with post-quantum keys."""
 _POLL_SECONDS = 0.01
-"""Poll interval for a hello that has arrived only in part."""
+"""Poll interval while a TLS ClientHello has arrived only in part."""
 
 
 class SharedPort:
@@ -67,7 +67,7 @@ class SharedPort:
         """Maps the first half of a one-time token to its second half and the channel that awaits the connection."""
         self.own_token = b""
         self.packet_limits = PacketLimits()
-        """The limits for all connections that the agent opens or accepts."""
+        """The packet size limits for all connections that the agent opens or accepts."""
 
     def open(self, certificate_der: bytes, take: Take) -> None:
         """From now on, `take` gets the connections for the process with this certificate."""
@@ -78,7 +78,7 @@ class SharedPort:
 
     @contextlib.contextmanager
     def expecting(self, token: bytes) -> Generator[trio.MemoryReceiveChannel[trio.SocketStream]]:
-        """Inside this context, the first connection that greets with `token` arrives on the channel."""
+        """Yield a trio channel that receives the first inbound connection that presents the one-time `token`."""
         send, arrival = trio.open_memory_channel[trio.SocketStream](1)
         self._expected[token[:_HALF]] = token[_HALF:], send
         try:
@@ -89,7 +89,7 @@ class SharedPort:
                 arrival.receive_nowait().socket.close()
 
     async def answer_greetings(self, stream: trio.SocketStream) -> tuple[bool, NodeId | None]:
-        """Answer the greetings with which a connection begins. The caller sets the deadline.
+        """Answer the token exchanges (greetings) with which a routed connection begins. The caller sets the deadline.
 
         Returns:
             (done, relaying node or None). If done is True, the caller only has to close its socket.
@@ -144,7 +144,7 @@ def duplicate(connection: trio.socket.SocketType) -> socket.socket:
 
 
 async def greet(stream: trio.SocketStream, token: bytes, relay: str = "") -> None:
-    """Greet an agent's port. Closes `stream` and raises PeerLost unless the other end knows `token`."""
+    """Exchange the halves of `token` with an agent's port. On failure, close `stream` and raise PeerLost."""
     is_answered, seconds = False, RELAYED_ANSWER_SECONDS if relay else ANSWER_SECONDS
     try:
         with trio.move_on_after(seconds), contextlib.suppress(trio.BrokenResourceError, PeerLost):
@@ -160,7 +160,7 @@ async def greet(stream: trio.SocketStream, token: bytes, relay: str = "") -> Non
 async def echoes(stream: trio.SocketStream, token: bytes, packet_bytes: int) -> bool | None:
     """Whether packets of this size pass in both directions; 0 means full size. `stream` leads to an agent's port.
 
-    Each piece waits for the echo of the previous one, so it travels as one packet, without any socket option.
+    Each write waits for the echo of the previous one, so it travels as one packet without any socket option.
 
     Returns:
         False if the agent has answered the greeting, and then the connection has stalled. None if nothing was learnt.

@@ -73,7 +73,7 @@ HANDSHAKE_SECONDS = 5.0
 MAX_HANDSHAKES = 32
 """Maximum concurrent connections that have not sent their token yet. Each costs a thread and about 50 KB."""
 MAX_EXPECTED = 256
-"""Maximum channels that are expected but not yet dialled: enough for every origin of a large mesh at once."""
+"""Maximum channels that are offered but not yet dialled: enough for every origin of a large mesh at once."""
 ASK_AFTER_SECONDS, ASK_EVERY_SECONDS, ASKED_TIMES = 3, 1, 4
 """TCP keep-alive settings: idle time, probe interval and probe count.
 
@@ -135,7 +135,7 @@ def _open_at(host: str, context: ssl.SSLContext, offer: ChannelOffer, timeout_se
 
 
 def _connect(host: str, offer: ChannelOffer, timeout_seconds: float) -> tuple[socket.socket, float]:
-    """Connect to the process's own port, or through its agent's port if a firewall blocks the first.
+    """Connect to the remote process's own port or, if a firewall blocks that port, through its agent's port.
 
     Returns the socket and the timeout to use for its TLS handshake.
     """
@@ -193,7 +193,7 @@ def _greet(tls: ssl.SSLSocket, offer: ChannelOffer, timeout_seconds: float, hand
         is_movable = offer.is_movable and offer.ticket and leaves_machine(tls)
         secure.send_all(bytes([len(offer.token)]) + offer.token, timeout_seconds)
         if is_movable:
-            secure = MovableSocket(tls)  # Both ends count stream bytes from the end of the token.
+            secure = MovableSocket(tls)  # Wrap only now: both ends count migratable bytes from after the token.
         welcome = bytearray(len(WELCOME))
         secure.recv_into(memoryview(welcome), timeout_seconds)
         welcomed = bytes(welcome) == WELCOME and peer_der == offer.certificate_der
@@ -245,7 +245,7 @@ def _shake_hands(tls: ssl.SSLSocket, timeout_seconds: float) -> None:
 # --- accepting ----------------------------------------------------------------------------------
 
 Admit = Callable[[ExpectChannel, SecureSocket], None]
-"""Takes over a channel whose token was accepted; must send `WELCOME` when it is ready to process frames."""
+"""A callback that takes over an authenticated channel. It must send `WELCOME` when it is ready to process frames."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,7 +321,7 @@ class Listener:
             self.take(connection)
 
     def take(self, connection: socket.socket) -> None:
-        """Handle a new connection, whichever port it came to."""
+        """Start the TLS handshake on a new connection, which may come from this listener's port or from the agent's."""
         if (context := self._current_context()) is None:
             connection.close()
             return
@@ -375,7 +375,7 @@ class Listener:
             return self._context
 
     def _moved_by(self, certificate_der: bytes, token: bytes) -> MovableSocket | None:
-        """The open channel that the holder of this certificate may move with this token."""
+        """The open channel that this certificate and token authorise to migrate to a new connection, or None."""
         with self._lock:
             for secure, channel in self._movable.items():
                 same_holder = hmac.compare_digest(channel.certificate_der, certificate_der)
@@ -411,7 +411,7 @@ class Listener:
 
 def _listen(host: str) -> socket.socket:
     """A listening socket on any free port of `host`; for 0.0.0.0 on every interface, over IPv4 and IPv6."""
-    if host == "0.0.0.0":  # noqa: S104 - only recognised here
+    if host == "0.0.0.0":  # noqa: S104 - a comparison, not a bind
         with contextlib.suppress(OSError):  # IPv6 is switched off
             return listen("::", 0, 128)
     return listen(host, 0, 128)

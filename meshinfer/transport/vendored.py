@@ -1,4 +1,4 @@
-"""Finds libp2p, which is part of this package.
+"""Makes the vendored copy of libp2p importable, with stubs for the dependencies that meshinfer does not use.
 
 libp2p requires three libraries (`NOT_INSTALLED`) that must be compiled on Linux for some Python versions. It imports
 them for features that meshinfer does not use. pip cannot leave out a requirement of a library, so our wheel contains
@@ -88,7 +88,7 @@ def without_requests() -> AbstractContextManager[None]:
 
 
 class _NoResolver:
-    """Replaces a DNS resolver that libp2p builds and never uses: we dial ourselves, and `host_names` looks up names."""
+    """A stub for libp2p's DNS resolver, which is never used: meshinfer dials by itself and resolves in `host_names`."""
 
     def __init__(self, **_named: object) -> None: ...
 

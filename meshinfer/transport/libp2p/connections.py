@@ -67,14 +67,15 @@ _HEAD_START_SECONDS = 0.25
 Raising it slows down dials whose first address is dead.
 """
 UPGRADE_SECONDS = 5.0
-"""Time limit from the first byte to admission, which takes 6 round trips (10 ms on loopback). Raising it lets slow
-clients occupy their slots longer."""
+"""Time limit for a new connection's handshakes and membership proof, which take 6 round trips (10 ms on loopback).
+Raising it lets slow clients block other new connections for longer.
+"""
 UPGRADE_ROUND_TRIPS = 10
 """Round trips allowed for the handshake: the six that it needs, plus a margin for retransmissions."""
 STRANGER_BYTES = 16 * 1024
-"""Bytes that a peer may send before it is admitted. Multistream, Noise and the proof take less than 600."""
+"""Bytes that a peer may send before it has proved its membership. All handshakes together take less than 600."""
 PENDING_PER_HOST, PENDING = 32, 256
-"""Limits for inbound connections that are not admitted yet."""
+"""Maximum numbers of inbound connections that have not proved their membership yet: per remote host, and in total."""
 CONNECTIONS_PER_PEER = 3
 """Maximum connections to one peer: two from simultaneous dials, plus a replacement for one that is dying."""
 SPARE_PATIENCE = 10
@@ -99,7 +100,7 @@ class CountedTcp(TrioTCPStream):
         self.relay: NodeId | None = None
         """The member that relays this connection, if any. In that case `host` is the relay's address."""
         self.packet_bytes = 0
-        """The limit for packets to `host` when the connection was opened (`transport.packet_limits`)."""
+        """The maximum packet size towards `host` when the connection opened, or 0 (`transport.packet_limits`)."""
         self.bytes_read = 0
         self._trusted = False
         self._read_ahead = bytearray()
@@ -135,7 +136,7 @@ class CountedTcp(TrioTCPStream):
 
 @dataclass(slots=True)
 class MemberConnection:
-    """An admitted connection to a member."""
+    """A libp2p connection whose peer has proved that it belongs to the mesh."""
 
     peer: ID
     tcp: CountedTcp
@@ -222,7 +223,7 @@ class Admission(TransportUpgrader):
         return "another agent runs there with this node's key"
 
     def _log_once(self, stranger: ID, raw_conn: IRawConnection, refusal: NotProved) -> None:
-        # Cap the number of logged strangers: identities cost nothing to create, so they could flood the log.
+        # Log only a limited number of non-members: anyone can create new identities and so flood the log.
         if stranger not in self._logged and len(self._logged) < _LOGGED_STRANGERS:
             self._logged.add(stranger)
             address = raw_conn.get_remote_address()
@@ -236,7 +237,7 @@ class Admission(TransportUpgrader):
 
 
 class Connections:
-    """Turns sockets into admitted connections, and monitors them until they end."""
+    """Upgrades sockets to authenticated libp2p connections, and monitors them until they end."""
 
     def __init__(
         self,
@@ -256,7 +257,7 @@ class Connections:
         self._links: dict[IMuxedConn, CountedTcp] = {}
         """The open connections whose peer has proved its membership."""
         self._pending: dict[trio.CancelScope, str] = {}
-        """Inbound connections that are not admitted yet, oldest first, with their remote host."""
+        """Inbound connections that have not proved their membership yet, oldest first, with their remote host."""
         self._names = HostNames()
         self.strangers_refused = 0
 
@@ -288,7 +289,7 @@ class Connections:
                     if not is_done:
                         self._shared_port.packet_limits.apply(stream.socket, tcp.host)
                     if is_done or await self._shared_port.pass_on(stream.socket):
-                        await tcp.abort()  # closes only this process's copy of the socket
+                        await tcp.abort()  # the socket was handed on or is finished; close only our copy
                         return
                 muxed_conn = await self._upgrade(tcp, is_initiator=False, expected=None)
             except Exception as error:  # noqa: BLE001 - unauthenticated input is parsed by five layers, which may raise anything
@@ -360,7 +361,7 @@ class Connections:
             while not conn.is_closed:
                 bytes_before = link.tcp.bytes_read
                 is_newest = self.of(link.peer)[-1:] == [link]
-                if is_newest and own_dormancy().is_dormant:  # dormant nodes exchange a message only every few seconds
+                if is_newest and own_dormancy().is_dormant:  # in an idle mesh, peers send only every few seconds
                     with move_on_at_tick(self._silence_seconds):
                         await conn.event_closed.wait()
                 for _ in range(1 if is_newest else SPARE_PATIENCE):
@@ -369,7 +370,7 @@ class Connections:
                     if self._is_on_former_path(link):
                         break
                 if self._is_on_former_path(link) and not self._has_calls(conn):
-                    break  # Close the old connection, because gossip moves to the new one only then.
+                    break  # Close the obsolete connection, because gossip switches to the new one only after that.
                 if link.tcp.relay and not is_newest and any(not each.tcp.relay for each in self.of(link.peer)[-1:]):
                     break  # A direct connection has replaced this relayed one, whose calls have had time to finish.
                 if link.tcp.bytes_read > bytes_before or conn.is_closed:
@@ -384,7 +385,8 @@ class Connections:
     def _is_on_former_path(self, link: MemberConnection) -> bool:
         """Whether `link` is obsolete, because calls to its peer have moved to a connection with other IP addresses.
 
-        Another packet size counts as another path. Always False for relayed connections and within one machine.
+        A changed packet size limit counts as a change of address. Always False for relayed connections and within one
+        machine.
         """
         old, newest = link.tcp, (self.of(link.peer) or [link])[-1]
         if old.relay or newest.tcp.relay or old.host == old.own_host:

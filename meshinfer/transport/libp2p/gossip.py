@@ -27,7 +27,7 @@ from meshinfer.transport.libp2p.identity import node_id_of, peer_id_of
 
 PROTOCOL = TProtocol("/meshsub/1.1.0")
 HEARTBEAT_SECONDS = 1
-"""Interval at which the overlay is repaired. With the library's default, a lost neighbour is replaced after 120 s."""
+"""How often gossipsub repairs its overlay. With the library's default, replacing a lost neighbour takes 120 s."""
 
 
 def topic_of(mesh_id: str) -> str:
@@ -69,7 +69,7 @@ def check_messages(pubsub: Pubsub, topic: str) -> None:
 
 
 async def received(subscription: ISubscriptionAPI, own: NodeId) -> AsyncIterator[GossipReceived]:
-    """The messages of other nodes. The author is the node that signed the message, not the one that forwarded it."""
+    """Yield other nodes' gossip messages. The author is the node that signed a message, not its forwarder."""
     while True:
         message = await subscription.get()
         try:

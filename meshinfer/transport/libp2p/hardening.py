@@ -42,7 +42,7 @@ REMEMBERED_MESSAGES = 64
 STREAMS_PER_PEER = 64
 """Inbound streams that a peer may have open. A member needs three: gossip, calls and an occasional ping."""
 
-# Undocumented names of the library that this package calls, wraps or replaces.
+# Undocumented attributes of py-libp2p that this package calls, wraps or replaces.
 _PUBSUB_TASKS = ("push_msg", "_replay_recent_messages", "_handle_new_peer_with_retry")
 _ROUTER_TASKS = ("on_peer_subscribed", "flush_pending_messages", "handle_rpc")
 _ROUTER_NAMES = (
@@ -137,8 +137,8 @@ def harden_host(host: BasicHost, swarm: Swarm, may_speak: Callable[[object], boo
                 del streams[peer]
 
     swarm.set_stream_handler(handle)
-    # Return no addresses, which the host would otherwise compute for every message. It needs none, because the module
-    # `connections` does the listening.
+    # Make the libp2p host report no addresses, which it would otherwise compute for every message. It needs none,
+    # because the module `connections` does the listening.
     host.get_addrs = list
 
 
@@ -165,19 +165,19 @@ def acknowledge_seldom(stream: INetStream) -> None:
 
 
 def remove_auto_connector(swarm: Swarm) -> None:
-    """Stop the library from dialling addresses that peers put into their gossip. Membership decides whom to dial."""
+    """Stop libp2p from dialling addresses that peers gossip. Our own membership protocol decides whom to dial."""
 
     async def connect_nobody(nursery: trio.Nursery | None = None) -> None:
         del nursery
         await trio.lowlevel.checkpoint()
 
     swarm.auto_connector.maybe_connect = connect_nobody
-    swarm.auto_connector.run_background_task = connect_nobody  # it would wake the agent every 5 s
+    swarm.auto_connector.run_background_task = connect_nobody  # the original task wakes every 5 s
 
 
 def remove_identify(host: BasicHost, swarm: Swarm) -> None:
-    """Remove the identify protocol. Cards already carry that information, the protocol takes two streams per connection,
-    and a removed protocol cannot be attacked.
+    """Remove libp2p's identify protocol. Nodes already gossip that information, the protocol takes two streams per
+    connection, and a removed protocol cannot be attacked.
     """
     for notifee in [notifee for notifee in swarm.notifees if isinstance(notifee, _IdentifyNotifee)]:
         swarm.remove_notifee(notifee)
@@ -190,8 +190,8 @@ def harden_pubsub(pubsub: Pubsub, router: GossipSub) -> None:
     # Start sequence numbers from the time in nanoseconds. The library uses seconds, so after a quick restart peers
     # would drop this node's messages as duplicates (0 of 40 delivered, measured).
     pubsub.counter = time.time_ns()
-    # Catch the errors of these tasks. Otherwise one message with a malformed key or author terminates the service and
-    # the node.
+    # Catch the errors of libp2p's gossip tasks. Otherwise one message with a malformed key or author terminates the
+    # service and the node.
     for name in _PUBSUB_TASKS:
         setattr(pubsub, name, _contained(getattr(pubsub, name), name))
     for name in _ROUTER_TASKS:
@@ -202,8 +202,8 @@ def harden_pubsub(pubsub: Pubsub, router: GossipSub) -> None:
     _skip_duplicates(pubsub)
     _accept_all_members(router)
     _slow_dormant_heartbeats(router)
-    # Shrink this cache. The library keeps 1000 messages with their parse buffers, which made an idle agent in a mesh of
-    # three grow by 14 MiB an hour (measured).
+    # Shrink the cache that detects reused sequence numbers. The library keeps 1000 messages with their parse buffers,
+    # which made an idle agent in a mesh of three grow by 14 MiB an hour (measured).
     router.equivocation_detection = _Latest(REMEMBERED_MESSAGES)
 
 
@@ -232,11 +232,13 @@ def _accept_all_members(router: GossipSub) -> None:
 
 
 _DORMANT_HEARTBEAT_SECONDS = 30.0
-"""A message is advertised for three heartbeats. They must end before peers forget it after 120 s, and fetch it again."""
+"""The longest gossip heartbeat in an idle mesh. A message is advertised for three heartbeats, which must take less than
+the 120 s after which peers forget it and would fetch it again.
+"""
 
 
 def _slow_dormant_heartbeats(router: GossipSub) -> None:
-    """Extend each heartbeat of a dormant node to its next tick.
+    """While the mesh is idle, delay each gossip heartbeat until the node's next periodic wake-up, to save power.
 
     A longer `heartbeat_interval` would not end when the node wakes, so a new peer would wait for its first gossip.
     """

@@ -21,7 +21,7 @@ from meshinfer.transport.secret_files import read_secret, write_secret
 
 _FILE = "identity.key"
 IDS_REMEMBERED = 4096
-"""The size of each cache that converts between node ids and peer ids: twice the most nodes that a view holds.
+"""The size of each cache that converts between node ids and peer ids: twice the largest supported mesh.
 
 Every remote call needs a conversion, which takes 0.1 ms.
 """

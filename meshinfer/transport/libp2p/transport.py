@@ -89,7 +89,7 @@ CALLS = TProtocol("/meshinfer/calls/1")
 GOSSIP_EVENTS = 256
 """Maximum buffered gossip events. Further gossip is dropped and counted; it would be stale by the time it is read."""
 PEER_EVENTS = 1024
-"""Extra buffer capacity for connect and disconnect events. When it is full, new connections wait for the reader."""
+"""Event buffer capacity reserved for connects and disconnects. When it is full, new connections wait."""
 CLEANUP_SECONDS = 1.0
 """How long to wait for libp2p to report a closed connection, before the transport reports it itself.
 
@@ -101,11 +101,9 @@ OPEN_STREAM_SECONDS = 5
 
 @dataclass(frozen=True)
 class Libp2pSettings:
-    """Configuration of the transport."""
-
     home: Path
     mesh_key: MeshKey
-    listen_host: str = "0.0.0.0"  # noqa: S104 - every interface; non-members get nothing but the mesh handshake
+    listen_host: str = "0.0.0.0"  # noqa: S104 - every interface; non-members get only the handshake
     listen_port: int = 0
     """The port to listen on.
 
@@ -114,15 +112,16 @@ class Libp2pSettings:
     include_loopback: bool = False
     """Announce loopback addresses too, for several agents on one machine."""
     silence_seconds: float = 1.5
-    """A connection on which nothing arrived for this long is pinged. Membership exchanges messages with each neighbour at
-    least once a second, so a value below that would add needless pings (3 ms of CPU each)."""
+    """A connection on which nothing arrived for this long is pinged. The failure detector contacts each neighbour at
+    least once a second, so a lower value would add needless pings (3 ms of CPU each).
+    """
     ping_timeout_seconds: float = 2.0
     """How long the peer may take to send anything after a ping. Raising it detects stopped processes later; lowering it
     disconnects busy ones."""
     is_asleep: Callable[[], bool] = lambda: False
     """A callback that reports whether the machine is asleep (`system.hardware.dark_wake`).
 
-    If so, new connections are refused.
+    New connections are refused while it returns True.
 
     Existing connections need no handling, because peers have already closed them during the sleep.
     """
@@ -169,11 +168,11 @@ class Libp2pTransport:
         """
         self._listening: tuple[tuple[str, ...], int] | None = None
         self._nursery: trio.Nursery | None = None
-        """The nursery of `run`; None while it does not run."""
+        """The trio nursery for the transport's background tasks. None unless `run` is active."""
 
         self._keyring = keyring or Keyring(settings.mesh_key)
         self._subscribed = trio.CancelScope()
-        self._keyring.on_change.append(lambda: self._subscribed.cancel())  # noqa: PLW0108 - each topic has a new scope
+        self._keyring.on_change.append(lambda: self._subscribed.cancel())  # noqa: PLW0108 - the scope is replaced later
         admission = Admission(
             own_id=self._own_id,
             key=settings.mesh_key,
@@ -459,7 +458,7 @@ class Libp2pTransport:
         await opening.done.wait()
         if (
             self._lines.get(peer, opening).link.tcp is not opening.link.tcp
-        ):  # a newer connection took over during the wait
+        ):  # a newer connection to the peer appeared while this call waited
             return await self._line_to(peer)
         if opening.line is None:
             raise opening.error or PeerLost(f"the connection to {peer} is gone", do=CHECK_PEER)
@@ -483,7 +482,7 @@ class Libp2pTransport:
                 await self._connections.close(opening.link)
             else:
                 opening.done.set()
-                # Retire a superseded stream, which would keep its connection open.
+                # If a newer RPC stream has replaced this one, close it once idle. It would keep its connection open.
                 if self._lines.get(peer) is not opening:
                     opening.line.retire()
                 await opening.line.run()
@@ -578,8 +577,8 @@ def _make_swarm(keys: KeyPair, own_id: ID, admission: Admission) -> Swarm:
         transports=[],  # `connections` dials and listens instead
         retry_config=RetryConfig(max_retries=0),
         connection_config=ConnectionConfig(
-            # Disable the library's limit, which would close the newest connections. `connections` enforces its own
-            # limit of 3.
+            # Disable libp2p's limit on connections per peer, which would close the newest ones. The module
+            # `connections` enforces a limit of 3 by closing the oldest.
             max_connections_per_peer=1_000_000,
         ),
     )
