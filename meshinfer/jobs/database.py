@@ -214,7 +214,7 @@ class CopyDatabase:
                     is_intact = False
             if not is_intact:
                 raise self._damage("its content is inconsistent")
-            # A crash after a deletion may have left deleted bytes that were not yet overwritten.
+            # Overwrite deleted bytes with zeros, in case a crash came between a deletion and its overwriting.
             with suppress(OSError):
                 self._zero_gaps()
         return rows

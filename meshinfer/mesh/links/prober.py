@@ -251,7 +251,7 @@ class LinkProber:
         return host.startswith("127.") or any(each.startswith(f"{host}:") for each in self._own_card.card.addresses)
 
     def _decides(self, peer: NodeId, state: LinkState, now: float) -> bool:
-        # Both ends of a relayed link probe: each has its own route, and must detect when a direct one returns.
+        # If a link is relayed, both ends probe it: each has its own route, and must detect when a direct one returns.
         if state.relay:
             return True
         return self._own < peer or (state.reported_at is None and now - state.since >= FALLBACK_SECONDS)

@@ -84,7 +84,7 @@ def periodic_pauses(dense: Sequence[RoundTrip]) -> LinkPauses | None:
 
 def _beats(times: Sequence[float], duration: float) -> Iterator[tuple[list[float], float]]:
     """Yield each statistically significant periodic series in `times` that spans most of `duration`, and its period."""
-    # A series that spans most of the duration begins early, so take its first two times from the first third.
+    # Each pair of early pauses proposes a period. Pauses that recur throughout must begin early, so later pairs are skipped.
     pairs = [
         (first, second)
         for first, second in combinations(times[: max(_LEAST_PAUSES, min(len(times) // 3, 16))], 2)
