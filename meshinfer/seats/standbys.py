@@ -134,7 +134,7 @@ def next_backups(
             if node is None or node.node_id != own_id:
                 continue
             key = SeatKey.of_standby(instance.instance_id, index)
-            usable = uses_blocks(placement, seat, topology.by_id[seat.node_id], node)
+            usable = uses_blocks(topology.by_id[seat.node_id], node)
             found[key] = new = Backup(placement, instance.epoch, seat, usable, now, now + SETTLE_SECONDS)
             if (old := before.get(key)) and old.is_for(placement, seat):
                 new.not_before = old.not_before if old.is_serving else max(old.not_before, new.not_before)

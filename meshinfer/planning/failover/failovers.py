@@ -189,7 +189,7 @@ def _seat_backup(placed: PlacedModel, index: int, topology: Topology) -> SeatBac
         (seat.start, seat.end),
         node.node_id,
         has_files=stores_seat(node, placed.card, seat),
-        has_replica=replica is not None and uses_blocks(placement, seat, topology.by_id[seat.node_id], node),
+        has_replica=replica is not None and uses_blocks(topology.by_id[seat.node_id], node),
         behind_tokens=replica.behind_tokens if replica else 0,
         standby="none" if not (report and report.standby) else "ready" if report.is_loaded else "loading",
     )
@@ -253,7 +253,7 @@ def _predicted(failover: Failover, placed: PlacedModel, new: Placement, before: 
                 target.ranks,
             )
             own, taker = before.by_id[source.node_id], before.by_id[target.node_id]
-            if holder in left.by_id and holder and is_same_kind and uses_blocks(old, source, own, taker):
+            if holder in left.by_id and holder and is_same_kind and uses_blocks(own, taker):
                 seconds.append(
                     _restore_seconds(with_kv_format(card, new.kv_format), source, target, holder, left, tokens)
                 )

@@ -237,9 +237,8 @@ def announced_backups(placement: Placement, seat: Seat, cards: Iterable[NodeCard
     return {card.node_id: report for card in cards if (report := backup_report(card, placement, seat))}
 
 
-def uses_blocks(placement: Placement, seat: Seat, own: NodeCard, backup: NodeCard) -> bool:
+def uses_blocks(own: NodeCard, backup: NodeCard) -> bool:
     """Whether `backup` could restore the KV cache of the seat's node `own`. Both must store KV caches on disk."""
-    del placement, seat  # Unused: with either engine, stored KV blocks are portable between a CPU and a GPU.
     return own.stores_cache and backup.stores_cache
 
 

@@ -12,7 +12,7 @@ from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.planning.failover.replicas import uses_blocks
 from meshinfer.planning.failover.restore import CacheLag, CacheWait, cache_move_seconds, prefill_seconds
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 MODEL = model_card((100 * MIB,) * 8, kv_elements_per_token=256)
 OLD = Placement(MODEL.model_id, MODEL.digest, 8, "pipeline", DIRECT, 8192, 1, (Seat(NodeId("a"), 0, 8),))
@@ -60,5 +60,4 @@ def test_blocks_pass_between_a_cpu_and_a_gpu() -> None:
     mixed = mesh(computes_float32=not mesh().nodes[0].is_cpu)
     for old, new in ((OLD, NEW), (NEW, OLD)):
         assert cache_move_seconds(old, new, mixed, MODEL, 8000) < prefill_seconds(new, mixed, MODEL, 0, 8000)
-    for seat in (OLD.seats[0], replace(OLD.seats[0], engine=LLAMA_ENGINE)):
-        assert uses_blocks(OLD, seat, *mixed.nodes)
+    assert uses_blocks(*mixed.nodes)
