@@ -17,6 +17,7 @@ from xml.parsers.expat import ExpatError
 
 from meshinfer.base.display import is_printable_line
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, Refused
+from meshinfer.system.files import write_atomically
 from meshinfer.system.host import is_macos, user_id
 from meshinfer.system.privacy import make_private_directory, touch_private
 from meshinfer.system.processes import ChildOutput, run_tool, tool_output
@@ -75,8 +76,15 @@ class ServiceManager(ABC):
         except (OSError, ValueError, KeyError, ExpatError):
             return []
 
+    def change_command(self, command: Sequence[str]) -> None:
+        """Give the installed service another command from its next start on. Its variables stay."""
+        write_atomically(self.file, self._with_command(self.file.read_bytes(), command), make_directory=False)
+
     @abstractmethod
     def _command_in(self, content: bytes) -> list[str]: ...
+
+    @abstractmethod
+    def _with_command(self, content: bytes, command: Sequence[str]) -> bytes: ...
 
     @abstractmethod
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes: ...
@@ -116,6 +124,14 @@ class _Systemd(ServiceManager):
         line = content.decode().partition("\nExecStart=")[2].partition("\n")[0]
         return shlex.split(line.replace("%%", "%").replace("$$", "$"))
 
+    def _with_command(self, content: bytes, command: Sequence[str]) -> bytes:
+        before, key, rest = content.decode().partition("\nExecStart=")
+        return "".join((before, key, _command_line(command), *rest.partition("\n")[1:])).encode()
+
+    def change_command(self, command: Sequence[str]) -> None:
+        super().change_command(command)
+        _run("systemctl", "--user", "daemon-reload")
+
     def restart(self) -> None:
         _run("systemctl", "--user", "restart", LABEL)
 
@@ -151,6 +167,9 @@ class _Launchd(ServiceManager):
 
     def _command_in(self, content: bytes) -> list[str]:
         return plistlib.loads(content)["ProgramArguments"]
+
+    def _with_command(self, content: bytes, command: Sequence[str]) -> bytes:
+        return plistlib.dumps(plistlib.loads(content) | {"ProgramArguments": list(command)}, sort_keys=False)
 
     def _start(self) -> None:
         self._end()
@@ -198,13 +217,20 @@ class TaskScheduler(ServiceManager):
 
     def install(self, command: Sequence[str], environment: dict[str, str]) -> None:
         make_private_directory(self._directory)
-        # Register the task first, so that a refusal leaves the previous service unchanged.
+        self._register()  # first, so that a refusal leaves the previous service unchanged
+        super().install(command, environment)
+
+    def change_command(self, command: Sequence[str]) -> None:
+        self._register()
+        super().change_command(command)
+
+    def _register(self) -> None:
+        """Create or replace the task, which starts the supervisor with this installation's Python."""
         definition = self._directory / "task.xml"
         without_window = str(Path(sys.executable).with_name("pythonw.exe"))
         arguments = ["-P", "-m", task.__name__, str(self._directory)]
         definition.write_bytes(task.task_xml(self._user_sid, without_window, arguments))
         _run(*self._schtasks("/Create", "/XML", str(definition), "/F"))
-        super().install(command, environment)
 
     def _content(self, command: Sequence[str], environment: dict[str, str]) -> bytes:
         limits = {"most_starts": _MOST_STARTS, "starts_seconds": _STARTS_SECONDS}
@@ -213,6 +239,9 @@ class TaskScheduler(ServiceManager):
 
     def _command_in(self, content: bytes) -> list[str]:
         return json.loads(content)["command"]
+
+    def _with_command(self, content: bytes, command: Sequence[str]) -> bytes:
+        return json.dumps(json.loads(content) | {"command": list(command)}, indent=2).encode()
 
     def _start(self) -> None:
         self.stop()
@@ -274,8 +303,6 @@ def _run(*command: str) -> None:
 def systemd_unit(command: Sequence[str], environment: Mapping[str, str]) -> str:
     """Return the text of the agent's systemd user unit. Raises BadInput if a value has a line break."""
     variables = "".join(f"Environment={_quoted(f'{name}={value}')}\n" for name, value in environment.items())
-    # systemd would expand a `$` in a command as a variable.
-    words = " ".join(_quoted(word).replace("$", "$$") for word in command)
     return f"""\
 [Unit]
 Description=meshinfer agent: language models on several laptops
@@ -283,7 +310,7 @@ StartLimitIntervalSec={_STARTS_SECONDS}
 StartLimitBurst={_MOST_STARTS}
 
 [Service]
-ExecStart={words}
+ExecStart={_command_line(command)}
 {variables}Restart=on-failure
 RestartSec={_RESTART_SECONDS}
 # Only the agent is asked to end: its runners serve until other nodes have their layers.
@@ -293,6 +320,11 @@ TimeoutStopSec={STOP_SECONDS}
 [Install]
 WantedBy=default.target
 """
+
+
+def _command_line(command: Sequence[str]) -> str:
+    # systemd would expand a `$` in a command as a variable.
+    return " ".join(_quoted(word).replace("$", "$$") for word in command)
 
 
 def _quoted(word: str) -> str:

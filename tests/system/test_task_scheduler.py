@@ -102,7 +102,9 @@ def test_the_agent_gets_its_words_and_variables_and_leaves_in_order(
 ):
     word = 'a "b" %PATH% & é\\'
     service.install(python(AGENT, "first"), {"HF_HOME": "old"})
-    service.install(python(AGENT, word), {"HF_HOME": "%TEMP%"})
+    service.install(python(AGENT, "second"), {"HF_HOME": "%TEMP%"})
+    service.change_command(python(AGENT, word))
+    service.restart()
     assert service.runs()
 
     service.stop()

@@ -14,17 +14,19 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
 
 from meshinfer.base.build import InstalledBuild, build_version
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents import background
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.output.terminal import err, warn_of_cause, with_home
 from meshinfer.system.processes import DEVNULL, has_ended, start_child
+from meshinfer.system.services import service_manager
 from meshinfer.transport.home_lock import api_of, build_of, pid_of
 
 _QUIET_SECONDS = 6.0
@@ -43,12 +45,15 @@ _BUSY = (
 def update_agent(home: Path, *, takes_over: bool = False) -> None:
     """Restart the home's agent, or warn, if it runs a different build.
 
-    With `takes_over`, even an agent that belongs to another installation is restarted.
+    With `takes_over`, even an agent that belongs to another installation is restarted, and the home's service runs
+    this installation from now on.
 
     Raises:
         MeshinferError: the agent does not exit, or does not start again.
     """
     home = home.absolute()
+    if takes_over:
+        _take_over_service(home)
     if not _stale_builds(home):
         return
     with background.start_lock(home):
@@ -75,6 +80,20 @@ def warn_of_other_version(url: str, api_key: str) -> None:
         running = get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["version"]
         if running != (installed := build_version()):
             warn_of_cause(f"{_difference(running, installed)} Restart it, or name its home with --home.")
+
+
+def _take_over_service(home: Path) -> None:
+    """Point the home's service at this installation. A kit's Python, for example, is in another folder than a clone's.
+
+    The service may be stopped, or its agent busy, so this does not wait for a restart.
+    """
+    try:
+        service = service_manager()
+    except Refused:  # this user has no service manager
+        return
+    command = service.command()
+    if ("--home", str(home)) in pairwise(command) and Path(command[0]).parent != Path(sys.executable).parent:
+        service.change_command([sys.executable, *command[1:]])
 
 
 def _stale_builds(home: Path) -> tuple[InstalledBuild, InstalledBuild] | None:
