@@ -93,13 +93,13 @@ def repeat(
     return result()
 
 
-def less_overheads(seconds: float, overheads: float, *, is_cpu: bool) -> float:
+def less_overheads(seconds: float, overheads: float, *, products_dominate: bool) -> float:
     """Subtract overheads from the time of a step whose matrix products are to be measured.
 
     The overheads come from other runs, which a busy machine may have slowed many times over. The bound keeps that from
     inflating a rate. On a CPU, the products take most of such a step; on a fast GPU, they may take a tenth.
     """
-    return max(seconds - overheads, (0.5 if is_cpu else 0.1) * seconds, 1e-9)
+    return max(seconds - overheads, (0.5 if products_dominate else 0.1) * seconds, 1e-9)
 
 
 def timed(run: Callable[[], object], timer: Clock) -> float:

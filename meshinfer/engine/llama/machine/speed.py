@@ -239,4 +239,4 @@ class _Probe:
 
     def _less_overheads(self, seconds: float, speed: NodeSpeed, layers: int) -> float:
         overheads = speed.step_overhead_seconds + layers * speed.layer_overhead_seconds
-        return less_overheads(seconds, overheads, is_cpu=self._is_cpu)
+        return less_overheads(seconds, overheads, products_dominate=self._is_cpu)

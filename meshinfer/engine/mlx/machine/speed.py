@@ -227,7 +227,7 @@ class _Probe:
         second = self._steps(stage, 0.5 * (end - self._now())).median - step
         in_layers = max(0.0, step - step_overhead)
         overheads = step_overhead + layers * layer_overhead
-        stream = layers * stage.layer_bytes / less_overheads(step, overheads, is_cpu=self._platform.is_cpu)
+        stream = layers * stage.layer_bytes / less_overheads(step, overheads, products_dominate=self._platform.is_cpu)
         few = min(layers, -(-working_set // stage.context_bytes))
         stage.keep_layers(few)
         stage.fill_context()
@@ -251,7 +251,7 @@ class _Probe:
             for count, share in ((short, 0.3), (long, 1.0))
         )
         # Bound the difference from below: noise can make the long chunk seem hardly slower than the short one.
-        grew = less_overheads(many, few, is_cpu=self._platform.is_cpu and long >= 4 * short)
+        grew = less_overheads(many, few, products_dominate=self._platform.is_cpu and long >= 4 * short)
         flops = (self._flops(long) - self._flops(short)) / grew
         before = many - self._flops(long) / flops
         return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
@@ -314,7 +314,7 @@ class _Probe:
 
     def _layer_seconds(self, stage: RandomStage, tokens: int, allowed_seconds: float, overhead: float) -> float:
         layer = self._repeat(partial(stage.prefill, tokens), allowed_seconds).median / CHUNK_LAYERS
-        return less_overheads(layer, overhead, is_cpu=self._platform.is_cpu)
+        return less_overheads(layer, overhead, products_dominate=self._platform.is_cpu)
 
     def _flops(self, tokens: int) -> float:
         """FLOPs of one layer for the first chunk of a prompt."""
