@@ -98,9 +98,9 @@ def test_a_node_ends_with_its_program(home: Path):
 
 
 def test_importing_the_package_loads_none_of_its_parts():
-    loaded = python("import sys, meshinfer; print(*sorted(name for name in sys.modules if 'meshinfer.' in name))")
+    loaded = python("import sys; before = set(sys.modules); import meshinfer; print(*set(sys.modules) - before)")
 
-    assert loaded.split() == []
+    assert [name for name in loaded.split() if name.startswith("meshinfer")] == ["meshinfer"]
 
 
 def test_the_manual_has_every_name():
