@@ -1,8 +1,8 @@
 """The service behind this node's seats.
 
-    call of a planner ───┐                     ┌──▶ `seats.runners`: start, rebind and stop processes
+    call of a planner ───┐                    ┌──▶ `seats.runners`: start, rebind and stop processes
     change of the view ──┼──▶ `seats.ledger` ─┤
-    deadline ────────────┘     decides         └──▶ this node's card: seats, placements, promised memory
+    deadline ────────────┘     decides        └──▶ this node's card: seats, placements, promised memory
 
 A planner calls it over the network, or directly if it is this node.
 """

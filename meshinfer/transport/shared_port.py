@@ -49,7 +49,7 @@ The acceptor confirms the test by sending its half of the token reversed.
 _ECHO_BYTES = 9000
 """Total bytes that a packet size test echoes, whatever the packet size. They fill one jumbo frame."""
 _ECHO_SECONDS = 4.5
-"""The acceptor's time limit for a packet size test. At 5 s, the dialler would be counted as a refused stranger."""
+"""The acceptor's time limit for a packet size test. It must end before the 5 s within which a dialler must authenticate."""
 _TCP_OPTIONS_BYTES = 12
 _TLS_HANDSHAKE, _CLIENT_HELLO, _SERVER_NAME = 0x16, 1, 0
 _LONGEST_HELLO = 8 * 1024

@@ -91,9 +91,7 @@ def _vision(topology: Topology, plan: Plan) -> str:
 
 
 def _unencrypted(each: Plan) -> str:
-    """A warning that the plan sends activations unencrypted, over MLX's ring or RDMA. Otherwise empty. Empty for direct
-    channels.
-    """
+    """A warning that the plan sends activations unencrypted, over MLX's ring or RDMA. Otherwise empty."""
     if each.placement.channel == DIRECT:
         return ""
     how = "RDMA" if each.placement.channel == JACCL else "MLX's ring"
