@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,8 @@ def test_a_batch_outlives_its_laptop_and_a_chat_overtakes_it(model_store: Path) 
     with agent_group(OneMachine, model_store, 3) as group:
         group.place(group.node_ids()[1:])
         reader, _, taker = (client(agent.url) for agent in group.agents.values())
+        chat = partial(reader.responses.create, model=MODEL, input="Hello", max_output_tokens=1, store=False)
+        chat()  # a node's first request loads the tokenizer, and the batch would advance meanwhile
         file = taker.files.create(file=("numbers.jsonl", "\n".join(map(json.dumps, lines)).encode()), purpose="batch")
         batch = taker.batches.create(input_file_id=file.id, endpoint="/v1/completions", completion_window="24h")
 
@@ -35,7 +38,7 @@ def test_a_batch_outlives_its_laptop_and_a_chat_overtakes_it(model_store: Path) 
 
         wait_for("the batch has results", 120, lambda: completed() > 0)
         before = completed()
-        assert reader.responses.create(model=MODEL, input="Hello", max_output_tokens=1, store=False).usage
+        assert chat().usage
         assert completed() < before + 20, "the request has waited for the batch's queue"
         group.kill("n2")
 
