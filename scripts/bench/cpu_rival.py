@@ -114,11 +114,9 @@ def measure_kind(
             fresh = answer(group, model, min(1024, max(given.tokens)), 2)[0]
             engine = instances(group.agents["n0"])[0]["seats"][0]["engine"]
             note(f"{kind}, {name}: on {engine}; the first prompt in a fresh home has {fresh:.0f} tokens/s")
-            group.wait_for_probes()
+            group.stop("n0")
         for tokens in given.tokens:
-            sides = {
-                name: partial(answer, it, model, tokens, ANSWER_TOKENS, TEMPERATURE) for name, it in groups.items()
-            }
+            sides = {name: partial(turn_of, group, model, tokens) for name, group in groups.items()}
             sides |= {rival.name: partial(rival.rates, file, tokens, own) for rival, own in flags.items()}
             first = in_turn(sides, 1)
             rivals = _contenders({each.name: first[each.name] for each in flags})
@@ -134,6 +132,15 @@ def measure_kind(
     if given.delete:
         file.unlink()
         shutil.rmtree(ModelStore(assets.STORE).path(model))
+
+
+def turn_of(group: AgentGroup[OneMachine], model: ModelId, tokens: int) -> Rates:
+    """The rates of a suspended agent. If it ran between its turns, its speed probes would take a core from the other sides."""
+    group.wake("n0")
+    answer(group, model, 8, 2)  # ends a probe that began at the wake
+    rates = answer(group, model, tokens, ANSWER_TOKENS, TEMPERATURE)
+    group.stop("n0")
+    return rates
 
 
 @contextmanager

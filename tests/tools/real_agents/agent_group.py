@@ -213,14 +213,14 @@ class AgentGroup(Generic[M]):
             wait_for("all keep a spare runner", SPARE_SECONDS, lambda: all(_runs(agent, "seat") for agent in unseated))
 
     def wait_for_probes(self) -> None:
-        """Wait until no agent measures its speed. On one machine, a probe takes the cores of all agents."""
+        """Wait until no agent measures its speed, or is about to. On one machine, a probe takes the cores of all agents."""
         seen_at = time.monotonic()
 
         def are_over() -> bool:
             nonlocal seen_at
             if any(_runs(agent, "speed") for agent in self.live().values()):
                 seen_at = time.monotonic()
-            return time.monotonic() > seen_at + 2 * speed_probe.LOOK_SECONDS
+            return time.monotonic() > seen_at + speed_probe.QUIET_SECONDS + 2 * speed_probe.LOOK_SECONDS
 
         wait_for("all speeds are measured", PROBES_SECONDS, are_over)
 
