@@ -3,13 +3,13 @@
 #   docker build -t meshinfer .
 #   docker run -d --name meshinfer --network host --init --stop-timeout 90 -v meshinfer:/data meshinfer
 
-FROM python:3.12-bookworm AS build
+FROM python:3.15-bookworm AS build
 WORKDIR /source
 COPY . .
 # Has kernels for every processor of this family, so the image needs no compiler and runs on any of them.
 RUN ./scripts/wheel
 
-FROM python:3.12-slim-bookworm
+FROM python:3.15-slim-bookworm
 RUN --mount=from=build,source=/source/dist,target=/wheels \
     pip install --no-cache-dir /wheels/*.whl \
     && useradd --create-home --home-dir /data meshinfer

@@ -6,7 +6,11 @@ The names in `__all__` are the supported Python API (docs/reference/python-api.m
 
 # pyright: reportUnsupportedDunderAll=false
 
+import sys
 from importlib import import_module
+
+if sys.version_info < (3, 14):  # noqa: UP036 - after `git pull`, a clone still has its old environment
+    raise ImportError("meshinfer needs Python 3.15 or 3.14. Run ./scripts/install in its clone.")
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 __version__ = "0.10.0"

@@ -27,7 +27,7 @@ fi
 # The Pythons for which scripts/check-wheels finds all wheels.
 _is_supported() {
     "$1" -c 'import sys, sysconfig
-sys.exit(not (3, 11) <= sys.version_info < (3, 16) or sys.implementation.name != "cpython"
+sys.exit(not (3, 14) <= sys.version_info < (3, 16) or sys.implementation.name != "cpython"
          or bool(sysconfig.get_config_var("Py_GIL_DISABLED")))' >/dev/null 2>&1
 }
 
@@ -49,10 +49,10 @@ _may_fetch() {
 # Prints the path of a Python that uv downloads. A uv that is fetched for this is deleted again, and the PATH stays as it is.
 _fetch_python() (
     if uv=$(command -v uv); then
-        _may_fetch "Download Python 3.13 with uv?" || exit 1
+        _may_fetch "Download Python 3.15 with uv?" || exit 1
     else
         url=https://astral.sh/uv/install.sh
-        _may_fetch "Run $url to get uv, and download Python 3.13 with it?" || exit 1
+        _may_fetch "Run $url to get uv, and download Python 3.15 with it?" || exit 1
         scratch=$(mktemp -d) || exit 1
         trap 'rm -rf "$scratch"' EXIT
         if command -v curl >/dev/null 2>&1; then curl -fsSL "$url"; else wget -nv -O - "$url"; fi >"$scratch/install.sh" || exit 1
@@ -60,24 +60,23 @@ _fetch_python() (
         uv=$scratch/uv
     fi
     # A uv for Intel processors would take a Python for them.
-    if [ "$system" = Darwin ]; then request=cpython-3.13-macos-aarch64-none; else request=3.13; fi
+    if [ "$system" = Darwin ]; then request=cpython-3.15-macos-aarch64-none; else request=3.15; fi
     UV_PYTHON_INSTALL_BIN=0 "$uv" python install "$request" >&2 &&
         "$uv" python find --system --no-project "$request"
 )
 
 _find_python() {
-    # The system's choice first. Newer ones last: a new Python waits months for everybody's wheels.
     if [ -n "${MESHINFER_PYTHON:-}" ]; then
         set -- "$MESHINFER_PYTHON"
     else
-        set -- python3 python3.13 python3.12 python3.11 python3.14 python3.15
+        set -- python3.15 python3 python3.14
         if [ "$system" = Darwin ]; then # these may come after an Intel Python on the PATH
-            set -- "$@" /opt/homebrew/bin/python3.1[1-9] /Library/Frameworks/Python.framework/Versions/3.1*/bin/python3
+            set -- "$@" /opt/homebrew/bin/python3.1[4-9] /Library/Frameworks/Python.framework/Versions/3.1*/bin/python3
         fi
         set -- "$@" "${PYENV_ROOT:-$HOME/.pyenv}"/versions/3.*/bin/python3 \
             "${UV_PYTHON_INSTALL_DIR:-${XDG_DATA_HOME:-$HOME/.local/share}/uv/python}"/cpython-3.*/bin/python3
     fi
-    found=$("$1" --version 2>/dev/null || echo none) needed="CPython 3.11 to 3.15, not free-threaded"
+    found=$("$1" --version 2>/dev/null || echo none) needed="CPython 3.15 or 3.14, not free-threaded"
     for candidate in "$@"; do
         if _fits "$candidate"; then
             command -v "$candidate"
@@ -93,8 +92,8 @@ _find_python() {
     fi
     if _fetch_python; then return; fi
     case "$system" in
-        Darwin) say "Install Python 3.13 from python.org, or with:   /opt/homebrew/bin/brew install python@3.13" ;;
-        *) say "Install one with your package manager: apt-get install python3.11, dnf install python3.12, …" ;;
+        Darwin) say "Install Python 3.15 from python.org, or with:   /opt/homebrew/bin/brew install python@3.15" ;;
+        *) say "Install one with your package manager: apt-get install python3.15, dnf install python3.15, …" ;;
     esac
     say "To download one with uv (astral.sh):   MESHINFER_FETCH_PYTHON=yes $0"
     say "To use one that is not on the PATH:    MESHINFER_PYTHON=/path/to/python3 $0"

@@ -23,11 +23,6 @@ class WheelContents(BuildHookInterface):
                 f"{sys.executable} is a Python for Intel processors, and MLX needs one for Apple silicon. "
                 "Install one from python.org, or with Homebrew in /opt/homebrew."
             )
-        if sys.platform == "win32" and sys.version_info < (3, 13):
-            # Its clock moves in steps of 16 ms.
-            sys.exit(
-                "On Windows, meshinfer needs Python 3.13 or newer. Run scripts\\install.ps1, or give uv or pipx `--python 3.13`."
-            )
         project = Path(self.root)
         self._scratch = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)  # a virus scanner may hold a file
         target = project if version == "editable" else Path(self._scratch.name)

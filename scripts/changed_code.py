@@ -22,7 +22,7 @@ def changed_files(commit: str, clone: Path) -> set[Path] | None:
     """The files whose code differs from `commit`. None if the clone lacks that commit."""
     try:
         names = git(clone, "diff", "--name-only", "--no-renames", "-z", commit, *CODE)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     names += git(clone, "ls-files", "-z", "--others", "--exclude-standard", *CODE)
     return {clone / name for name in names.decode().split("\0") if name and not _has_same_code(name, commit, clone)}
@@ -49,7 +49,7 @@ def _has_same_code(name: str, commit: str, clone: Path) -> bool:
         return name.endswith(".py") and _code(git(clone, "show", f"{commit}:{name}")) == _code(
             (clone / name).read_bytes()
         )
-    except (OSError, SyntaxError, subprocess.CalledProcessError):  # it is new, deleted or broken
+    except OSError, SyntaxError, subprocess.CalledProcessError:  # it is new, deleted or broken
         return False
 
 

@@ -18,14 +18,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+PYTHONS = ("3.14", "3.15")
 SYSTEMS = {
-    "linux-x86_64": ("x86_64-manylinux_2_35", PYTHONS),
-    "linux-aarch64": ("aarch64-manylinux_2_35", PYTHONS),
-    "macos": ("aarch64-apple-darwin", PYTHONS),
-    "windows": ("x86_64-pc-windows-msvc", PYTHONS[PYTHONS.index("3.13") :]),
+    "linux-x86_64": "x86_64-manylinux_2_35",
+    "linux-aarch64": "aarch64-manylinux_2_35",
+    "macos": "aarch64-apple-darwin",
+    "windows": "x86_64-pc-windows-msvc",
 }
-"""uv's name for the oldest supported release of each system, and its Pythons."""
+"""uv's name for the oldest supported release of each system."""
 OLDEST_MACOS = "14.0"
 EXTRAS = ("cuda", "vlm")
 """Not llama, whose wheels `meshinfer engine install` takes from another index."""
@@ -48,7 +48,7 @@ def requirement_sets() -> dict[str, list[str]]:
 def failure(uv: str, requirements: list[str], system: str, python: str) -> str:
     """The reason why `requirements` cannot be installed from wheels; empty if they can."""
     command = [uv, "pip", "compile", "-", "--no-header", "--no-annotate", "--python", sys.executable]
-    command += ["--python-version", python, "--python-platform", SYSTEMS[system][0]]
+    command += ["--python-version", python, "--python-platform", SYSTEMS[system]]
     variables = os.environ | {"MACOSX_DEPLOYMENT_TARGET": OLDEST_MACOS}
     text = "\n".join(requirements)
     with tempfile.TemporaryDirectory() as scratch:
@@ -73,13 +73,11 @@ def main() -> None:
     sets = requirement_sets()
     cases = [
         (name, system, python)
-        for system, (_, pythons) in SYSTEMS.items()
-        for python in pythons
+        for system in SYSTEMS
+        for python in PYTHONS
         for name in sets
         if options.system in (None, system) and options.python in (None, python)
     ]
-    if not cases:
-        parser.error(f"meshinfer does not support Python {options.python} on {options.system}")
     failed = 0
     with ThreadPoolExecutor(4) as pool:  # uv mostly waits for the index
         reasons = pool.map(lambda case: failure(options.uv, sets[case[0]], *case[1:]), cases)

@@ -36,7 +36,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import platformdirs
 from rich.console import Console
@@ -91,7 +91,6 @@ SETTLE_SECONDS = 15.0
 LOAD_SECONDS = 120.0
 
 screen = Console(highlight=False)
-Found = TypeVar("Found")
 
 
 class DemoFailedError(Exception):
@@ -101,7 +100,7 @@ class DemoFailedError(Exception):
 # --- waiting -----------------------------------------------------------------------------------
 
 
-def wait_for(what: str, seconds: float, look: Callable[[], Found | None]) -> Found:
+def wait_for[Found](what: str, seconds: float, look: Callable[[], Found | None]) -> Found:
     """Call `look` ten times a second until it returns something, and return that."""
     deadline = time.monotonic() + seconds
     while True:

@@ -4,15 +4,15 @@
 # It installs the wheel of a release that lies beside it, or otherwise the clone that holds it:
 #   powershell -ExecutionPolicy Bypass -File scripts\install.ps1
 #
-#   MESHINFER_PYTHON         the Python to use, instead of the oldest that fits
+#   MESHINFER_PYTHON         the Python to use, instead of the newest that fits
 #   MESHINFER_FETCH_PYTHON   yes or no: the reply to the offer to download a Python
 #
 # Keep it ASCII: Windows PowerShell reads it in the system's code page.
 $ErrorActionPreference = 'Stop'
 $Download = @{
-    Version = '3.13'
-    Url     = 'https://api.nuget.org/v3-flatcontainer/python/3.13.14/python.3.13.14.nupkg'
-    Sha256  = '9ac15cfa6cab1115c83d48f2af55c554efa4d1bb044bbc4ab1c9d17ad426e16c'
+    Version = '3.15'
+    Url     = 'https://api.nuget.org/v3-flatcontainer/python/3.15.0/python.3.15.0.nupkg'
+    Sha256  = '2f59399a704f1b7078606eca622992021fa4521058e25fdd09e55f8533f2a12e'
 }
 $policy = Get-ItemProperty 'HKLM:\SYSTEM\CurrentControlSet\Control\CI\Policy' -ErrorAction SilentlyContinue
 $mayBlock = $policy.VerifiedAndReputablePolicyState -eq 1 # Smart App Control
@@ -22,7 +22,7 @@ $needs = if ($mayBlock) { '' } else { 'meshinfer needs Windows 10 or 11 on x64, 
 function Get-FittingVersion([string]$Python) {
     $ErrorActionPreference = 'Continue' # Windows PowerShell takes a program's standard error for an error
     $probe = "import ensurepip, ssl, sys, sysconfig, venv; assert sysconfig.get_platform() == 'win-amd64'; " +
-        "assert (3, 13) <= sys.version_info < (3, 16) and not sysconfig.get_config_var('Py_GIL_DISABLED'); " +
+        "assert (3, 14) <= sys.version_info < (3, 16) and not sysconfig.get_config_var('Py_GIL_DISABLED'); " +
         "assert 'WindowsApps' not in sys.base_prefix; print(*sys.version_info[:2], sep='.')"
     try { $version = & $Python -I -c $probe 2>$null } catch { return }
     if ("$version" -match '^\d+\.\d+$') { [version]$version }
@@ -40,16 +40,16 @@ function Get-InstalledPythons([string]$App) {
 function Find-Python([string]$App) {
     if ($env:MESHINFER_PYTHON) {
         if (Get-FittingVersion $env:MESHINFER_PYTHON) { return $env:MESHINFER_PYTHON }
-        throw "MESHINFER_PYTHON is $env:MESHINFER_PYTHON, which is not Python 3.13 to 3.15 for x64."
+        throw "MESHINFER_PYTHON is $env:MESHINFER_PYTHON, which is not Python 3.15 or 3.14 for x64."
     }
     # The Python of the previous installation, so that its packages can stay.
     $previous = Get-Content -LiteralPath (Join-Path $App 'env/pyvenv.cfg') -Encoding UTF8 -ErrorAction SilentlyContinue |
         Where-Object { $_ -like 'home = *' } | ForEach-Object { [IO.Path]::Combine($_.Substring(7), 'python.exe') }
     if ($previous -and (Get-FittingVersion $previous)) { return $previous }
-    # The oldest, because a new Python waits months for everybody's wheels. The aliases in WindowsApps open the Store.
+    # The aliases in WindowsApps open the Store.
     Get-InstalledPythons $App | Where-Object { $_ -and $_ -notmatch 'WindowsApps' } |
         ForEach-Object { [pscustomobject]@{ Path = $_; Version = Get-FittingVersion $_ } } |
-        Where-Object { $_.Version } | Sort-Object Version | Select-Object -First 1 -ExpandProperty Path
+        Where-Object { $_.Version } | Sort-Object Version | Select-Object -Last 1 -ExpandProperty Path
 }
 
 function Save-Download([string]$Source, [string]$Target) {
@@ -78,7 +78,7 @@ function Expand-Folder([string]$Archive, [string]$Folder, [string]$Target) {
 
 # Without a terminal, the reply is yes: unattended installations rely on that.
 function Confirm-Download {
-    $reply, $lack = $env:MESHINFER_FETCH_PYTHON, 'This laptop has no Python 3.13 to 3.15 for x64.'
+    $reply, $lack = $env:MESHINFER_FETCH_PYTHON, 'This laptop has no Python 3.15 or 3.14 for x64.'
     if (-not $reply -and -not [Console]::IsInputRedirected) {
         try { $reply = Read-Host "$lack Download Python $($Download.Version) from nuget.org? [Y/n]" } catch { $reply = 'yes' }
     }
@@ -94,7 +94,7 @@ function Install-Python([string]$App, [string]$Scratch) {
     Write-Host "Fetching Python $($Download.Version) into $folder"
     $protocols = [Net.ServicePointManager]::SecurityProtocol # 0 leaves the choice to Windows
     if ([int]$protocols) { [Net.ServicePointManager]::SecurityProtocol = $protocols -bor [Net.SecurityProtocolType]::Tls12 }
-    $remedy = 'Install Python 3.13 from python.org, then run this again.'
+    $remedy = 'Install Python 3.15 from python.org, then run this again.'
     try { Save-Download $Download.Url $archive } catch { throw "$_ $remedy" }
     $digest = [Security.Cryptography.SHA256]::Create().ComputeHash([IO.File]::ReadAllBytes($archive))
     if ([BitConverter]::ToString($digest).Replace('-', '') -ne $Download.Sha256) {

@@ -15,7 +15,7 @@ from meshinfer.extras.kits.pythons import LOCK
 from meshinfer.extras.kits.systems import PYTHON_VERSION, SYSTEMS
 
 _OLDEST = {"CONDA_OVERRIDE_GLIBC": "2.35", "CONDA_OVERRIDE_OSX": "14.0"}
-_LEFT_OUT = ("ca-certificates", "ld_impl", "libpython", "ncurses", "pip", "python_abi", "readline", "tk", "tzdata", "zstd")  # fmt: skip
+_LEFT_OUT = ("ca-certificates", "ld_impl", "libpython", "ncurses", "pip", "python_abi", "readline", "tk", "tzdata")  # fmt: skip
 """Beginnings of the names of packages that are empty, or that meshinfer does not use. Python is linked statically."""
 
 

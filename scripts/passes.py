@@ -28,7 +28,7 @@ def code_version(clone: Path = ROOT) -> str:
         changes = git(clone, "diff", "--binary", "HEAD", *CODE)
         new = git(clone, "ls-files", "-z", "--others", "--exclude-standard", *CODE).decode().split("\0")[:-1]
         changes += b"".join(name.encode() + (clone / name).read_bytes() for name in new if (clone / name).is_file())
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return f"{commit}+{hashlib.sha256(changes).hexdigest()[:8]}" if changes else commit
 
@@ -40,7 +40,7 @@ def is_same_code(one: str, other: str, clone: Path = ROOT) -> bool:
         return False
     try:
         return one == other or not git(clone, "diff", "--name-only", one, other, *CODE)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return False
 
 

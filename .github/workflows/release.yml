@@ -32,7 +32,7 @@ jobs:
           - { processor: win_amd64, runner: ubuntu-24.04 }
           - { processor: any, runner: ubuntu-24.04 } # without kernels: macOS
     runs-on: ${{ matrix.runner }}
-    container: python:3.11-bookworm # kernels that are compiled on a newer system would not load on Ubuntu 22.04
+    container: python:3.15-bookworm # kernels that are compiled on a newer system would not load on Ubuntu 22.04
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5

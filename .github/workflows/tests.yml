@@ -29,7 +29,7 @@ jobs:
           fetch-depth: 0 # a test runs a node of the last release
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/cache@v4 # llama.cpp, which takes minutes to compile
         with:
           path: ~/.cache/meshinfer/llama-cpp-python-*
@@ -52,7 +52,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Installer
         run: ./scripts/install # first, so that it has to make the environment
       - name: Quick tests
@@ -88,7 +88,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Make a kit, install from it without that Python, and ask its model
         run: ./scripts/test tests/e2e/commands/test_kit.py
 
@@ -112,7 +112,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Make the environment
         run: |
           python -m venv .venv

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
+from typing import TypedDict
 
 ModelsTest = Callable[[dict[str, str]], bool]
 """A predicate on a batch's models, which are given as ids by name."""

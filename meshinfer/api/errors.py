@@ -21,9 +21,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Literal, Unpack
-
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
+from typing import Any, Literal, TypedDict, Unpack
 
 from meshinfer.base.errors import BadInput, ErrorFacts, MeshinferError, UnknownModel
 

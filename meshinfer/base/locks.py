@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import Generic, TypeVar
 
 import trio
 
-K = TypeVar("K")
 
-
-class Locks(Generic[K]):
+class Locks[K]:
     """One lock per key, created on demand and dropped when no task holds it or waits for it."""
 
     def __init__(self) -> None:

@@ -10,7 +10,7 @@ import contextvars
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
@@ -18,9 +18,6 @@ from meshinfer.base.errors import MeshinferError, NodeLeaving
 from meshinfer.base.nurseries import TaskHost
 
 log = logging.getLogger(__name__)
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 @dataclass(eq=False)
@@ -32,18 +29,18 @@ class _Job:
     error: Exception | None = None
 
 
-class SharedWork(TaskHost, Generic[K]):
+class SharedWork[K](TaskHost):
     """Runs each job in its own task: in the nursery of `run` if that is active, otherwise as a system task."""
 
     def __init__(self) -> None:
         self._jobs: list[_Job] = []
 
-    async def result(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
+    async def result[T](self, key: K, work: Callable[[], Awaitable[T]]) -> T:
         """Wait for the running job with this key and return its result. Start `work` if there is no such job."""
         running = next((job for job in self._jobs if job.key == key), None)
         return await self._wait(running or self._begin(key, work))
 
-    async def own_result(self, key: K, work: Callable[[], Awaitable[T]]) -> T:
+    async def own_result[T](self, key: K, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` as a new job, instead of joining a running one, and return its result.
 
         The job starts only after all abandoned jobs with this key have finished. A job is abandoned if no caller waits

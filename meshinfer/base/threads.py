@@ -1,4 +1,4 @@
-"""Helpers for threads: exit the process when one runs out of memory, sleep under libfaketime, and parse Python.
+"""Helpers for threads: exit the process when one runs out of memory, and sleep under libfaketime.
 
 A thread that runs out of memory ends and may be unable to report it. Python prints the exception and continues, and the
 other threads wait forever for its results. A hook therefore exits the whole process, which the agent notices at once.
@@ -8,22 +8,11 @@ data from another node must not terminate a process.
 
 from __future__ import annotations
 
-import ast
 import os
 import threading
-from typing import Any
 
 EXIT_CODE = 71
 """EX_OSERR of sysexits(3): the system refused memory or a new thread."""
-
-
-_PARSING = threading.Lock()
-
-
-def parse_python(source: str, mode: str = "exec") -> Any:
-    """Call `ast.parse` under a lock, because concurrent calls can raise SystemError in Python 3.11."""
-    with _PARSING:
-        return ast.parse(source, mode=mode)
 
 
 def pause(seconds: float) -> None:

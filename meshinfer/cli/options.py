@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, cast
+from typing import Annotated, Any, cast
 from urllib.parse import urlsplit
 
 import typer
@@ -126,15 +126,13 @@ def _nothing(ctx: Any) -> None:
     """Replacement for typer's `display_type_rich` that hides an argument's type in the help."""
 
 
-Value = TypeVar("Value")
-
 DEFAULT_API_PORT = Settings.api_port
 DEFAULT_API_URL = f"http://127.0.0.1:{DEFAULT_API_PORT}"
 _CLIENT_PATH = re.compile(r"(/v1(/chat/completions|/completions|/models|/responses|/messages|/embeddings)?|/docs)?/*$")
 """Matches the path to strip from a pasted API address: an OpenAI client's `/v1…` suffix, or `/docs`."""
 
 
-def reads(parse: Callable[[str], Value], named: str) -> Callable[[str], Value]:
+def reads[Value](parse: Callable[[str], Value], named: str) -> Callable[[str], Value]:
     def read(text: str) -> Value:
         try:
             return parse(text)

@@ -51,7 +51,7 @@ def users_of(environment: Path) -> list[psutil.Process]:
         try:
             is_python = "python" in "".join(process.cmdline()[:1]).lower()
             return is_python and any(Path(each.path).is_relative_to(environment) for each in process.memory_maps())
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return False
 
     ours = {os.getpid(), psutil.Process().ppid()}

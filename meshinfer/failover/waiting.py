@@ -21,7 +21,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -63,8 +63,6 @@ DIAL_PAUSE_SECONDS = 0.25
 """Pause between redials of a lost node that a model waits for. The usual back-off would pause for up to 4 s."""
 MOST_AWAITED = 4
 """Maximum number of lost nodes to redial, or to count when checking what would fit. The latest losses come first."""
-
-T = TypeVar("T")
 
 
 class _Outlook(NamedTuple):
@@ -136,7 +134,7 @@ class NodeWaits:
             for each in stored:  # cards that 0.9.0 or earlier stored have null in fields that now have a default
                 each["card"] = {name: value for name, value in each["card"].items() if value is not None}
             absences = msgspec.convert(stored, list[Absence])
-        except (KeyError, AttributeError, msgspec.ValidationError):
+        except KeyError, AttributeError, msgspec.ValidationError:
             return
         for each in absences:
             since = trio.current_time() - max(0.0, time.time() - each.since)
@@ -303,7 +301,7 @@ class NodeWaits:
                 model_id, absent, trio.current_time(), lacks_files=isinstance(error, UnknownModel)
             ) from error
 
-    async def briefly(self, model_id: ModelId, read: Callable[[ModelId], Awaitable[T]]) -> T:
+    async def briefly[T](self, model_id: ModelId, read: Callable[[ModelId], Awaitable[T]]) -> T:
         """Call `read` for a model's card or files, retrying for `BRIEF_SECONDS` if only absent nodes have them."""
         began = trio.current_time()
         while True:

@@ -210,7 +210,7 @@ class CopyDatabase:
                     is_intact = None not in rows.part_sizes.values() and (
                         self.path.stat().st_size > _CHECKED_BYTES or _is_intact(database)
                     )
-                except (AttributeError, TypeError, ValueError):  # a value has the wrong type
+                except AttributeError, TypeError, ValueError:  # a value has the wrong type
                     is_intact = False
             if not is_intact:
                 raise self._damage("its content is inconsistent")

@@ -299,7 +299,7 @@ class DiskStore(CopyStore):
         data = b"".join(piece for _, piece in sorted(rows.journals[request_id].items()))
         try:
             state = msgspec.msgpack.decode(rows.states.get(request_id, b""), type=_State)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             return False
         if state.header.request_id != request_id or state.checksum not in (None, zlib.crc32(data)):
             return False

@@ -61,7 +61,7 @@ class PageFile:
         """The row at `address`, or an empty tuple if the cell is invalid. Its values may still contain corrupt bytes."""
         try:
             return _values(self._payload(self._page(address.page), address.offset))
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return ()
 
     def zero_gaps(self) -> None:

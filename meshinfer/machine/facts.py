@@ -240,7 +240,7 @@ def _read_cached(cache_file: Path, key: str) -> EngineFacts | None:
         facts = _facts_from(kept["facts"])
         is_same = kept["key"] == key
         age_seconds = abs(time.time() - cache_file.stat().st_mtime)
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None  # the cache file is missing, or of another version
     if facts.slow_because and has_symbol_interposition() and age_seconds > _KERNEL_RETRY_SECONDS:
         return None

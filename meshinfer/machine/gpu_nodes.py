@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -43,7 +42,6 @@ from meshinfer.wire.large_values import pack, receive_value
 
 log = logging.getLogger(__name__)
 
-Facts = TypeVar("Facts")
 
 LEAST_SHARE_BYTES = GIB
 """An additional GPU gets its own node only if at least this much of a fixed `--memory` limit is left for it.
@@ -95,7 +93,7 @@ def gpu_shares(gpus: Sequence[nvidia.Gpu], settings: Settings) -> list[GpuShare]
     return shares
 
 
-async def take_device(
+async def take_device[Facts](
     settings: Settings,
     ask_engine: Callable[[Settings], Awaitable[Facts]],
     on_unused: Callable[[nvidia.UnusedGpu], None],

@@ -248,7 +248,7 @@ def only_device(placement: Placement, seat_index: int) -> str | None:
 def _card_of(store: ModelStore, parts: PartStore | None, model_id: ModelId) -> ModelCard | None:
     try:
         info = store.info(model_id)
-    except (MeshinferError, OSError):
+    except MeshinferError, OSError:
         return None  # the model was just removed or is damaged; loading it will report that
     if info is None and parts is not None and (part := parts.find(model_id)):
         info = part.info

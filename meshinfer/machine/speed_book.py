@@ -188,7 +188,7 @@ class SpeedBook:
         """Parse the content of `speed.json`. Unreadable data, or another format version, gives no measurements."""
         try:
             kept = msgspec.json.decode(data, type=KeptFile)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return cls(fingerprint)
         if kept.format != FORMAT:
             return cls(fingerprint)

@@ -23,7 +23,7 @@ def ip_of(address: str) -> IpAddress | None:
     """The IP address in `host:port`; None if the host is a name or the address is malformed."""
     try:
         return ipaddress.ip_address(parse_address(address)[0])
-    except (BadInput, ValueError):
+    except BadInput, ValueError:
         return None
 
 

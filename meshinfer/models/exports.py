@@ -150,7 +150,7 @@ def export_model(
         stored, public = StoredFiles(store.path(model_id), manifest.info), encode_manifest(_public(manifest))
         try:
             earlier = read_export(directory)
-        except (BadInput, CorruptModel, Refused):
+        except BadInput, CorruptModel, Refused:
             earlier = None
         identities = {each.identity for each in records}
         records = (

@@ -201,6 +201,6 @@ def _read_note(root: Path) -> tuple[str, str]:
     """The id and source of an unfinished model; both empty if there is none."""
     try:
         model_id, _, source = (root / _NOTE).read_text(encoding="utf-8").partition("\n")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return "", ""
     return model_id, source

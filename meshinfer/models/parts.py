@@ -123,7 +123,7 @@ def read_description(path: Path) -> tuple[ModelInfo, PieceIndex] | None:
         found = msgspec.convert(stored, _Description, builtin_types=(bytes,))
         check_info(found.info, found.info.card.model_id)
         check_index(found.index, found.info.files)
-    except (OSError, ProtocolError, msgspec.ValidationError):
+    except OSError, ProtocolError, msgspec.ValidationError:
         return None
     return found.info, found.index
 

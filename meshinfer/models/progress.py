@@ -224,5 +224,5 @@ def remembered_rate(store: Path) -> float:
     """Bytes per second of the last large download to the model store; 0 if there was none."""
     try:
         return float(int((store / _RATE_FILE).read_text(encoding="ascii")))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0.0

@@ -296,7 +296,7 @@ class _Pull:
             if staging.hub:
                 provenance = replace(provenance, follows=None)
             info = self.store.publish(replace(staging, provenance=provenance), promised, self.describe, watch)
-        except (BadInput, CorruptModel):
+        except BadInput, CorruptModel:
             if is_absolute(staging.provenance.origin) or self.bases or self.only_updates:
                 # Discard the staged files: they are cheap to copy again, and would otherwise use disk space unnoticed.
                 staging.discard()

@@ -32,7 +32,7 @@ class PullClock:
     def _latest_observed_ms(self) -> int:
         try:
             return int(self._note.read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
 

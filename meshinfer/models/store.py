@@ -105,7 +105,7 @@ class ModelStore:
         for path in paths_like(self.root, f"*/{MANIFEST}"):
             try:
                 manifest = self._read(path)
-            except (CorruptModel, OSError):
+            except CorruptModel, OSError:
                 continue  # damaged, or removed in the meantime
             if directory_name(manifest.info.card.model_id) == path.parent.name:
                 found.append(manifest)

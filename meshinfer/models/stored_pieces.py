@@ -109,7 +109,7 @@ def read_index(directory: Path, info: ModelInfo) -> PieceIndex | None:
     try:
         index = decode(PieceIndex, read_file(directory / PIECES), MAX_INDEX_BYTES)
         check_index(index, info.files)
-    except (OSError, ProtocolError):
+    except OSError, ProtocolError:
         return None
     return index
 

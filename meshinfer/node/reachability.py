@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
-from typing import TypeVar
 
 import trio
 
@@ -29,8 +28,6 @@ LOOK_SECONDS = 0.1
 """Interval between checks whether the called node still responds."""
 
 ALLOW_RUNNERS = "Allow inbound TCP on meshinfer's port there; `meshinfer up --port N` sets it"
-
-T = TypeVar("T")
 
 
 def within_reach(this_node: ThisNode) -> set[NodeId]:
@@ -74,7 +71,7 @@ def naming_missing_paths(this_node: ThisNode) -> Generator[None]:
         raise
 
 
-async def while_within_reach(this_node: ThisNode, node: NodeId, ask: Callable[[], Awaitable[T]]) -> T:
+async def while_within_reach[T](this_node: ThisNode, node: NodeId, ask: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `ask`, a call to `node`. Raises PeerLost as soon as `node` stops responding."""
     name = this_node.called(node)  # looked up now: once the node is lost, its name is unknown
     reply: list[T] = []

@@ -221,7 +221,7 @@ class ThisNode:
             try:
                 if self.describe_found and (described := await self.describe_found(model_id)):
                     return described.card, None
-            except (BadInput, CorruptModel):
+            except BadInput, CorruptModel:
                 if self.hub_models and not is_of_ollama(model_id):
                     with suppress(MeshinferError):  # the hub may have the files that an interrupted download lacks
                         found = await self.hub_models.get(model_id)

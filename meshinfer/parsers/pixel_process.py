@@ -57,7 +57,7 @@ def pixels_of(image: Image, cache_salt: str) -> bytes:
     try:
         with _lock:
             return _parser.parse(cache_salt, (image.data, image.width, image.height), _LIMITS, checked)
-    except (ParserEnded, ParserTooLarge, ParserTooSlow):
+    except ParserEnded, ParserTooLarge, ParserTooSlow:
         raise BadInput("an image cannot be decoded", do="save it again, or free some memory") from None
 
 

@@ -24,7 +24,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -39,8 +39,6 @@ from meshinfer.wire.large_values import STEP_BYTES, pack_in_steps, unpack_in_ste
 
 log = logging.getLogger(__name__)
 
-R = TypeVar("R")
-T = TypeVar("T")
 
 MAX_PROCESSES = 3
 """The maximum number of processes for each parser.
@@ -110,7 +108,7 @@ _confinements: dict[str, Confinement] = {}
 _trial_locks = defaultdict[str, threading.Lock](threading.Lock)
 
 
-class Parser(Generic[R]):
+class Parser[R]:
     """The handle for the processes that run `module`, which calls `serve_parser`. Not thread-safe.
 
     Args:
@@ -128,7 +126,7 @@ class Parser(Generic[R]):
         """The process that has passed the self-test. It is kept for the first client key that needs a process."""
         weakref.finalize(self, _end_all, self._processes, self._unused)
 
-    def parse(
+    def parse[T](
         self,
         client_key_id: str,
         arguments: tuple[object, ...],
@@ -233,7 +231,7 @@ def _end_all(processes: dict[str, ConfinedProcess], unused: list[ConfinedProcess
     unused.clear()
 
 
-def _exchange(
+def _exchange[T](
     process: ConfinedProcess, request: bytearray, limits: ParserLimits, decode: Callable[[memoryview], T]
 ) -> T | _Error:
     """Send a request, and return the validated result or an `_Error`. If that fails, the process is ended."""

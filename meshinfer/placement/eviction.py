@@ -348,7 +348,7 @@ class Eviction:
                 victims = found[1]
         except MemoryInUse as error:
             victims = list(error.instances)
-        except (NoRoom, UnknownModel):  # pinned models hold the memory, or the model is not downloaded yet
+        except NoRoom, UnknownModel:  # pinned models hold the memory, or the model is not downloaded yet
             pass
         preview = await plans_without(evicted=victims)
         models = tuple(dict.fromkeys(each.placement.model_id for each in victims))
@@ -433,7 +433,7 @@ class Eviction:
         call = partial(self._this_node.mesh.call, node, method, encode(ref), timeout)
         try:
             return decode(IdleTime, await while_within_reach(self._this_node, node, call))
-        except (PeerLost, DeadlineExceeded):
+        except PeerLost, DeadlineExceeded:
             # Treat the instance as busy: either its node replies soon, or the instance breaks and frees its memory.
             return IdleTime(is_idle=False)
         except MeshinferError as error:

@@ -168,7 +168,7 @@ class Problem:
         for rank, index in enumerate(host.nodes):
             if has_small_disk(self.nodes[index], self.card):
                 reach = disk_reach(self.nodes[index], self.card, self.bounds, rank, len(host.nodes))
-                host = replace(host, latest=tuple(map(min, host.latest, reach)))
+                host = replace(host, latest=tuple(map(min, host.latest, reach, strict=False)))
         return host
 
     def capacity_within_disk(self, index: int) -> NodeCapacity:

@@ -46,8 +46,6 @@ Digest = Annotated[bytes, sized(0, DIGEST_BYTES)]
 Unencrypted blocks from releases up to 0.9.0 have 32-byte digests. The index recognises them by that, and this size
 limit keeps them out of messages between nodes.
 """
-_COMPARED_TOKENS = 256
-"""Number of tokens that `shared_length` compares as one slice, which is faster than comparing them one by one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,13 +179,3 @@ class BlockNames:
         """Derive the encryption key of the block `name`, and the name of its unencrypted copy from old releases."""
         plain_name = self.name(name.end, with_state=name.with_state, is_plain=True)
         return BlockSecret(name, self._keys.link(self.tokens, name.end), plain_name)
-
-
-def shared_length(one: Sequence[int], other: Sequence[int]) -> int:
-    """The length of the common prefix of two token sequences. Both must be lists, or both must be tuples."""
-    most = min(len(one), len(other))
-    for start in range(0, most, _COMPARED_TOKENS):
-        end = min(start + _COMPARED_TOKENS, most)
-        if one[start:end] != other[start:end]:
-            return next(index for index in range(start, end) if one[index] != other[index])
-    return most

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import starmap
 from types import GenericAlias
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -55,7 +55,6 @@ _IS_LEAF = """(with_state OR NOT EXISTS (
     SELECT 1 FROM blocks AS child INDEXED BY by_parent WHERE child.kind_key = blocks.kind_key
     AND child.parent = blocks.digest AND child.first_layer < blocks.end_layer AND child.end_layer > blocks.first_layer))"""
 
-_T = TypeVar("_T")
 _Continuation = tuple[int, bool, bytes, int, int]
 
 
@@ -356,7 +355,7 @@ class BlockIndex:
         rows = self._rows(tuple[int, bytes, int, bytes, bytes, bool, int, int, int, str, float], query, *values)
         return [BlockEntry(row[0], _kind(row[1]), BlockName(*row[2:6]), *row[6:]) for row in rows]
 
-    def _rows(self, row_type: type[_T], query: str, *values: object) -> list[_T]:
+    def _rows[T](self, row_type: type[T], query: str, *values: object) -> list[T]:
         try:
             return _decoder(row_type).decode(msgspec.msgpack.encode(self._connection.execute(query, values).fetchall()))
         except msgspec.ValidationError as error:

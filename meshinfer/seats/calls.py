@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 import trio
 
@@ -28,8 +27,6 @@ from meshinfer.wire.messages import (
     Placed,
     SeatRef,
 )
-
-A = TypeVar("A", LeaseAnswer, Done)
 
 log = logging.getLogger(__name__)
 
@@ -150,7 +147,9 @@ class SeatCalls:
                 nursery.start_soon(notify, node)
         return freed, dict(sorted(failures.items()))
 
-    async def _call_seat(self, node: NodeId, method: str, message: Lease | SeatRef | Deletion, answer: type[A]) -> A:
+    async def _call_seat[A: (LeaseAnswer, Done)](
+        self, node: NodeId, method: str, message: Lease | SeatRef | Deletion, answer: type[A]
+    ) -> A:
         """Send `message` to the seat service of `node`: over the network, or by a direct call if it is this node."""
         if node == self._this_node.node_id:
             local: object

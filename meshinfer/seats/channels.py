@@ -132,7 +132,7 @@ class SeatChannels:
                 await runner.send(DialChannel(role, target, offer))
             except MeshinferError as error:
                 log.debug("seat %s: no offer yet for the %s channel to seat %d: %s", key, role, target, error)
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return
             else:
                 return

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
-T = TypeVar("T")
 NEXT_PROBE_SECONDS = 3.0
 """How long after a speed probe the node still counts as measuring its speed, which holds back standbys.
 
@@ -36,7 +34,7 @@ class ProbeGate:
         """Whether a speed probe is running, or has ended so recently that the next device's probe may follow."""
         return self._probing is not None or trio.current_time() < self._ended_at + NEXT_PROBE_SECONDS
 
-    async def start(self, start: Callable[[], Awaitable[T]]) -> T:
+    async def start[T](self, start: Callable[[], Awaitable[T]]) -> T:
         """Call `start` to start a runner, after a running probe has been cancelled and has ended."""
         self._starting += 1
         try:
@@ -51,7 +49,7 @@ class ProbeGate:
         if self._probing is not None:
             self._probing.cancel()
 
-    async def probe(self, probe: Callable[[], Awaitable[T]]) -> T | None:
+    async def probe[T](self, probe: Callable[[], Awaitable[T]]) -> T | None:
         """Run `probe` and return its result.
 
         Returns None if a starting runner pre-empts it, or another probe is running.

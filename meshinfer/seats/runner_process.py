@@ -159,7 +159,7 @@ class RunnerProcess:
                     await heard(message)
             except ProtocolError as error:
                 self._last_errors.append(str(error))
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 pass  # the runner has exited; its last line of stderr has the reason
             await self.stop()
             nursery.cancel_scope.cancel()

@@ -342,7 +342,7 @@ class SeatRunners:
                     await runner.stop()
                 try:
                     await runner.send(seat)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     log.debug("seat %s: its runner ended before it received the seat", key)
                 nursery.start_soon(self._report_stored, files, runner)
                 nursery.start_soon(self._check_after_load, held)
@@ -435,7 +435,7 @@ class SeatRunners:
             held.connecting.cancel()
             connecting = held.connecting = trio.CancelScope()
             await held.runner.send(rebind_order(self._this_node, held))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             why = "the runner that held its layers has ended"
             await self.perform(self._ledger.fail(effect.key, why, trio.current_time()))
             return

@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import platformdirs
 
@@ -49,7 +48,6 @@ OPEN_FILES = 10240
 
 The default is 256 on macOS and 1,024 on Linux.
 """
-_State = TypeVar("_State")
 
 
 def cache_directory() -> Path:
@@ -122,13 +120,13 @@ def read_file(path: Path) -> bytes:
     return path.read_bytes()
 
 
-def read_state(
+def read_state[State](
     path: Path,
-    kind: type[_State],
+    kind: type[State],
     *,
     is_msgpack: bool = False,
-    on_damage: Callable[[Exception], _State | None] = lambda _: None,
-) -> _State | None:
+    on_damage: Callable[[Exception], State | None] = lambda _: None,
+) -> State | None:
     """Decode an optional state file, by default of JSON, as type `kind`. Returns None if the file is missing.
 
     If the file is unreadable or invalid, the result is that of `on_damage`, which is called with the error.
@@ -137,7 +135,7 @@ def read_state(
 
     try:
         return (msgspec.msgpack if is_msgpack else msgspec.json).decode(read_file(path), type=kind)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError, RecursionError, msgspec.DecodeError) as error:
         return on_damage(error)

@@ -93,7 +93,7 @@ def _pip_options() -> Any:
     """The settings of pip, from all its files and variables. None if this pip's internal API is incompatible."""
     try:
         return importlib.import_module("pip._internal.commands").create_command("install").parse_args([])[0]
-    except (ImportError, AttributeError, TypeError):
+    except ImportError, AttributeError, TypeError:
         return None
 
 

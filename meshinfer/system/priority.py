@@ -66,7 +66,7 @@ def has_low_priority() -> bool:
         return windows.has_low_priority()
     try:
         return int(Path("/proc/self/autogroup").read_bytes().rpartition(b"nice")[2]) > 0
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -430,7 +430,7 @@ class WorkerProcess:
         connection = self._free.get()
         try:
             yield connection
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._has_ended = True
             raise
         except BaseException:
@@ -459,7 +459,7 @@ def reported_error(line: bytes | str) -> MeshinferError | None:
     try:
         error: Any = json.loads(line)["error"]
         what = str(error["what"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     kind = ERRORS_BY_CODE.get(str(error.get("code")), MeshinferError)
     return kind(what, expected=str(error.get("expected", "")), do=str(error.get("do", "")), **facts_in(error))

@@ -73,7 +73,7 @@ class ServiceManager(ABC):
         """The command that the service runs; empty if it is not installed, or its file is unreadable."""
         try:
             return self._command_in(self.file.read_bytes())
-        except (OSError, ValueError, KeyError, ExpatError):
+        except OSError, ValueError, KeyError, ExpatError:
             return []
 
     def change_command(self, command: Sequence[str]) -> None:

@@ -491,7 +491,7 @@ def _llama_tokenizer(directory: Path, settings: Mapping[str, Any], secret: str) 
     control = {*settings.get("additional_special_tokens", ()), *named_tokens_of(settings).values()}
     try:
         return LlamaTokenizer(directory / GGUF_VOCABULARY, control, secret)
-    except (CorruptModel, MissingExtra):
+    except CorruptModel, MissingExtra:
         if is_needed:
             raise
         return None

@@ -64,7 +64,7 @@ class _PromptServer:
                     release_freed_memory()
                 send_packed(connection, reply)
                 self._last = time.monotonic()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os._exit(0)  # the agent is gone, or does not need this model any more
         finally:
             connection.close()  # after any other error, the agent must not wait for a reply

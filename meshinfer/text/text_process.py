@@ -59,7 +59,7 @@ class PromptProcess(WorkerProcess):
             with self.connection() as connection:
                 send_packed(connection, request)
                 outcome, value = receive_value(connection, as_tuples=True)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise _Ended from None
         return result_of(outcome, value)
 

@@ -203,7 +203,7 @@ class CallLine:
             try:
                 await self._outbox.send(encode_request(number, method, payload))
                 await pending.settled.wait()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 raise PeerLost(f"the connection to {self._peer} is gone", do=CHECK_PEER) from None
             finally:
                 del self._pending[number]
@@ -313,7 +313,7 @@ class CallServer:
             async with self._slots[peer]:
                 frame = await self._frame_for(peer, method, payload, number)
             await outbox.send(frame)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             log.debug("the reply to %s is dropped: %s has disconnected", method, peer)
         finally:
             self._accepted[peer] -= 1

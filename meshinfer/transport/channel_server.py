@@ -6,7 +6,6 @@ import secrets
 import socket
 import threading
 from abc import ABC, abstractmethod
-from typing import Generic, TypeVar
 
 from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.transport.certificates import Certificate
@@ -15,12 +14,12 @@ from meshinfer.transport.tls import Listener
 from meshinfer.wire.messages import ChannelOffer
 from meshinfer.wire.runner_control import ExpectChannel
 
-Grant = TypeVar("Grant")
-"""What the holder of a one-time connection token may do, such as a probe's byte budget or which files to read."""
 
+class ChannelServer[Grant](ABC):
+    """A TLS server for up to `max_channels` connections. It keeps the latest `max_offers` unused one-time tokens.
 
-class ChannelServer(ABC, Generic[Grant]):
-    """A TLS server for up to `max_channels` connections. It keeps the latest `max_offers` unused one-time tokens."""
+    A `Grant` is what the holder of a token may do, such as a probe's byte budget or which files to read.
+    """
 
     def __init__(self, bind_host: str, certificate: Certificate, max_channels: int, max_offers: int) -> None:
         self._bind_host, self._certificate = bind_host, certificate
@@ -89,7 +88,7 @@ class ChannelServer(ABC, Generic[Grant]):
     def _run(self, secure: SecureSocket, grant: Grant) -> None:
         try:
             self._serve(secure, grant)
-        except (MeshinferError, OSError):  # not logged: the remote node sees the connection close, and reports it
+        except MeshinferError, OSError:  # not logged: the remote node sees the connection close, and reports it
             pass
         finally:
             with self._lock:

@@ -81,7 +81,7 @@ def connect_by_agent(ticket: RouteTicket, host: str, *, timed_out: bool) -> sock
             agent = MessageSocket(end, MAX_ROUTE_BYTES)
             agent.send_bytes(encode(RouteRequest(ticket, host, os.getpid(), timed_out)))
             reply = decode(RouteReply, agent.recv_bytes())
-    except (OSError, EOFError):
+    except OSError, EOFError:
         return None
     if reply.failure:
         raise (Unanswered if reply.is_unanswered else PeerLost)(reply.failure)

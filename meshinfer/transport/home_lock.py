@@ -184,7 +184,7 @@ def last_port(home: Path) -> int:
     """The port on which the agent last listened, or 0 if unknown. The agent reuses this port if it is free."""
     try:
         text = (home / LAST_PORT).read_text("ascii")[:8].strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
     return int(text) if text.isdecimal() and 1024 <= int(text) < 65536 else 0
 

@@ -285,7 +285,7 @@ def stored_removal(home: Path) -> OwnRemoval | None:
     """
     try:
         return msgspec.json.decode(read_secret(home / _REMOVAL_FILE) or b"null", type=OwnRemoval | None)
-    except (BadInput, msgspec.MsgspecError, ValueError):
+    except BadInput, msgspec.MsgspecError, ValueError:
         return None
 
 
@@ -310,7 +310,7 @@ def _stored_roster(home: Path) -> Roster | None:
         return None
     try:
         return msgspec.json.decode(content, type=Roster)
-    except (msgspec.MsgspecError, ValueError):
+    except msgspec.MsgspecError, ValueError:
         log.warning("%s is damaged; this node gets it again from the other members", home / _ROSTER_FILE)
         return None
 

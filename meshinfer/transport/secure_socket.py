@@ -68,7 +68,7 @@ class SecureSocket:
         """
         try:
             return self._do(lambda: self._tls.recv_into(buffer), timeout_seconds)
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError, BrokenPipeError):
+        except ssl.SSLZeroReturnError, ssl.SSLEOFError, BrokenPipeError:
             return 0  # Windows raises BrokenPipeError after `shut_down`
 
     def send_all(self, data: bytes | memoryview, stall_seconds: float = SEND_STALL_SECONDS) -> None:
@@ -94,7 +94,7 @@ class SecureSocket:
             try:
                 while sent < len(data):
                     sent += self._tls.send(data[sent:])
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 pass
         return sent
 
@@ -109,9 +109,9 @@ class SecureSocket:
             try:
                 while filled < len(buffer) and (count := self._tls.recv_into(buffer[filled:])):
                     filled += count
-            except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                 return filled or None
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                 pass
         return filled
 
@@ -214,7 +214,7 @@ class MovableSocket(SecureSocket):
             raise ssl.SSLWantReadError
         try:
             count = call(data)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except OSError:
             if self._strands():
@@ -341,7 +341,7 @@ class MovableSocket(SecureSocket):
             return count
         try:
             count = self._transfer(self._tls.recv_into, buffer)
-        except (ssl.SSLZeroReturnError, ssl.SSLEOFError, BrokenPipeError):
+        except ssl.SSLZeroReturnError, ssl.SSLEOFError, BrokenPipeError:
             return 0
         self._received_bytes += count
         return count

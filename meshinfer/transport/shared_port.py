@@ -231,6 +231,6 @@ def name_in(hello: bytes) -> str:
                 (size,) = struct.unpack_from(">H", hello, position + 3)
                 return hello[position + 5 : position + 5 + size].decode("ascii")
             position += length
-    except (IndexError, struct.error, UnicodeDecodeError):
+    except IndexError, struct.error, UnicodeDecodeError:
         pass
     return ""

@@ -353,7 +353,7 @@ class Listener:
                 with self._lock:
                     self._movable[secure], self._context = channel, None
             self._admit(channel, secure)
-        except (PeerLost, Refused, OSError):
+        except PeerLost, Refused, OSError:
             tls.close()
             with self._lock:
                 self._refused += 1

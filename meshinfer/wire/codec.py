@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import msgspec
 
 from meshinfer.base.errors import ProtocolError
-
-T = TypeVar("T")
 
 PROTOCOL_VERSION = 2
 """The version of all messages between nodes. The handshake refuses any other, so a mesh speaks exactly one.
@@ -43,7 +41,7 @@ def encode(value: Any) -> bytes:
     return _encoder.encode(value)
 
 
-def decode(kind: type[T], data: bytes | bytearray | memoryview, max_bytes: int = MAX_MESSAGE_BYTES) -> T:
+def decode[T](kind: type[T], data: bytes | bytearray | memoryview, max_bytes: int = MAX_MESSAGE_BYTES) -> T:
     """Decode `data` to a value of type `kind`.
 
     Raises:
@@ -57,7 +55,7 @@ def decode(kind: type[T], data: bytes | bytearray | memoryview, max_bytes: int =
 
 
 @cache
-def _decoder(kind: type[T]) -> msgspec.msgpack.Decoder[T]:
+def _decoder[T](kind: type[T]) -> msgspec.msgpack.Decoder[T]:
     return msgspec.msgpack.Decoder(kind)
 
 
@@ -71,7 +69,7 @@ def _parsed(data: bytes | bytearray | memoryview, what: str, max_bytes: int) -> 
         raise ProtocolError(f"not a valid {what}: {error or type(error).__name__}") from error
 
 
-def _validated(kind: type[T], value: Any) -> T:
+def _validated[T](kind: type[T], value: Any) -> T:
     try:
         return msgspec.convert(value, kind, strict=True, builtin_types=(bytes,))
     except (msgspec.ValidationError, RecursionError) as error:

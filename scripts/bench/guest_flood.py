@@ -182,7 +182,7 @@ class Flood:
             response = connection.getresponse()
             while response.read(MIB):
                 pass
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return "waiting"
         finally:
             connection.close()

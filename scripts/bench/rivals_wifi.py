@@ -75,7 +75,7 @@ def best_flags(programs: Path, flags: tuple[str, ...], laptops: PinnedLaptops) -
             for each in {known, more := f"{known} {flag}".strip()} - tried.keys():
                 try:
                     tried[each] = rates(programs, file, TRIAL_LAYERS, laptops, (each, each))
-                except (httpx.HTTPError, ChildProcessError):  # some flags crash with RPC
+                except httpx.HTTPError, ChildProcessError:  # some flags crash with RPC
                     tried[each] = 0.0, 0.0
                 note(f"  `{each}`: {tried[each]}")
             best[column] = more if tried[more][column] > TIE * tried[known][column] else known

@@ -34,7 +34,8 @@ from scripts.windows import llama
 from tests.tools.wine import WineEnvironment, adopting_orphans, windows_path, wine_session
 
 ROOT = Path(__file__).resolve().parents[2]
-PYTHON_VERSION = "3.13"
+PYTHON_VERSION = "3.14"
+"""The version that a kit for Windows brings."""
 MARKERS = {
     "os_name": "nt",
     "sys_platform": "win32",

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import anthropic
 import httpx
@@ -20,8 +20,6 @@ import trio
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
 from tests.tools.backend import FakeBackend
-
-T = TypeVar("T")
 
 _TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 """Never used. Without it, httpx loads all root certificates for each client."""
@@ -35,7 +33,7 @@ class Server:
     backend: FakeBackend
     url: str
 
-    async def openai(self, ask: Callable[[openai.OpenAI], T], **options: Any) -> T:
+    async def openai[T](self, ask: Callable[[openai.OpenAI], T], **options: Any) -> T:
         """Run `ask` with a real client in a thread, and return its result."""
 
         def call() -> T:
@@ -45,7 +43,7 @@ class Server:
 
         return await trio.to_thread.run_sync(call)
 
-    async def anthropic(self, ask: Callable[[anthropic.Anthropic], T]) -> T:
+    async def anthropic[T](self, ask: Callable[[anthropic.Anthropic], T]) -> T:
         """Run `ask` with a real client in a thread, and return its result."""
 
         def call() -> T:

@@ -85,11 +85,11 @@ def registry(directory: Path) -> Generator[str]:
             thread.join()
 
 
-def test_the_oldest_fitting_python_installs_the_clone(laptop: Laptop):
-    laptop.add_python("WindowsApps", "3.13")
+def test_the_newest_fitting_python_installs_the_clone(laptop: Laptop):
+    laptop.add_python("WindowsApps", "3.15")
     laptop.add_python("old", "")
-    laptop.add_python("newest", "3.15")
-    python = laptop.add_python("fitting one", "3.14")
+    laptop.add_python("older", "3.14")
+    python = laptop.add_python("fitting one", "3.15")
 
     done = laptop.run()
 
@@ -99,7 +99,7 @@ def test_the_oldest_fitting_python_installs_the_clone(laptop: Laptop):
 
 
 def test_an_update_keeps_its_python_unless_another_is_named(laptop: Laptop):
-    other, previous = laptop.add_python("other", "3.13"), laptop.add_python("prévious", "3.14")
+    other, previous = laptop.add_python("other", "3.15"), laptop.add_python("prévious", "3.14")
     (laptop.app / "env").mkdir(parents=True)
     (laptop.app / "env" / "pyvenv.cfg").write_text(f"home = {previous.parent}\nversion = 3.14.0\n")
 
@@ -109,13 +109,13 @@ def test_an_update_keeps_its_python_unless_another_is_named(laptop: Laptop):
     assert laptop.ran()[0] == str(other)
     refused = laptop.run(MESHINFER_PYTHON="missing.exe")
     assert (refused.returncode, refused.stderr) == (1, "")
-    assert "missing.exe, which is not Python 3.13 to 3.15" in refused.stdout
+    assert "missing.exe, which is not Python 3.15 or 3.14" in refused.stdout
 
 
 def test_a_downloaded_python_is_used_only_with_its_hash_and_unless_declined(laptop: Laptop, tmp_path: Path):
     script = laptop.clone / INSTALLER
     with registry(tmp_path / "registry") as address:
-        pack_python(archive := tmp_path / "registry" / "python.zip", "3.13")
+        pack_python(archive := tmp_path / "registry" / "python.zip", "3.15")
         script.write_text(re.sub(r"https://api\.nuget[^']+", f"http://{address}/python.zip", script.read_text()))
         refused = laptop.run()
         assert not laptop.app.exists()
@@ -126,13 +126,13 @@ def test_a_downloaded_python_is_used_only_with_its_hash_and_unless_declined(lapt
 
     assert refused.returncode == 1
     assert "does not have the expected hash" in refused.stdout
-    assert laptop.ran()[0] == str(laptop.app / "python-3.13" / "python.exe")
-    assert (laptop.app / "python-3.13" / "Lib" / "os.py").exists()
+    assert laptop.ran()[0] == str(laptop.app / "python-3.15" / "python.exe")
+    assert (laptop.app / "python-3.15" / "Lib" / "os.py").exists()
     assert laptop.run().returncode == 0  # without the registry
 
 
 def test_the_script_of_a_release_installs_the_wheel_beside_it(laptop: Laptop):
-    laptop.add_python("python", "3.13")
+    laptop.add_python("python", "3.15")
     script = Path(shutil.copy(ROOT / INSTALLER, laptop.user))
     assert "There is no meshinfer-VERSION" in laptop.run(script).stdout
     with zipfile.ZipFile(wheel := laptop.user / "meshinfer-1.0-py3-none-any.whl", "w") as archive:

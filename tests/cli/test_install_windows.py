@@ -48,7 +48,7 @@ def test_a_long_path_with_variables_keeps_its_text_and_type():
 
 
 def test_python_is_passed_on_with_the_cpp_runtime_and_without_the_users_packages(tmp_path: Path):
-    wanted = {"python.exe", "python313.dll", "DLLs/_ssl.pyd", "Lib/venv/__init__.py"}
+    wanted = {"python.exe", "python314.dll", "DLLs/_ssl.pyd", "Lib/venv/__init__.py"}
     own = {"Lib/site-packages/secret.py", "Lib/__pycache__/os.pyc", "Scripts/pip.exe", "notes.txt"}
     for name in (*(f"python/{each}" for each in wanted | own), "system/msvcp140_1.dll", "system/kernel32.dll"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

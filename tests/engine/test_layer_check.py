@@ -70,7 +70,7 @@ def test_only_an_error_in_the_same_step_of_both_runs_is_a_fault(
 ):
     async def run(order: CheckOrder) -> list[CheckedPart]:
         errors = second if order.repeated else (0.9, 0.0)
-        steps = tuple(map(StepError, ("a decode step", "a batch of 4"), errors))
+        steps = tuple(map(StepError, ("a decode step", "a batch of 4"), errors, strict=False))
         return [CheckedPart(1, 2, "layer 1", steps, 0.2, () if max(errors) else (1,))]
 
     result: DeviceCheck = trio.run(confirmed_check, ORDER, run)

@@ -186,7 +186,7 @@ class RunnerUnderTest:
                 with self._said:
                     (self.heartbeats if isinstance(message, Heartbeat) else self.messages).append(message)
                     self._said.notify_all()
-        except (OSError, ValueError, struct.error):
+        except OSError, ValueError, struct.error:
             pass
         with self._said:
             self.gone = True

@@ -73,7 +73,7 @@ class Mac:
         (self.programs / name).write_text(f"#!/bin/sh\n{text}\n")
         (self.programs / name).chmod(0o755)
 
-    def python(self, name: str, machine: str = "arm64", version: str = "3.12") -> None:
+    def python(self, name: str, machine: str = "arm64", version: str = "3.15") -> None:
         """A real Python runs the script's probe, with the facts of `version`. A final t means free-threaded."""
         facts = f"import sys, sysconfig; sys.version_info = (3, {version[2:].rstrip('t')}, 0); "
         facts += f"sysconfig.get_config_var = lambda _: {version.endswith('t')}"
@@ -120,7 +120,7 @@ def test_an_environment_that_lost_a_file_is_installed_again(mac: Mac, lost: str)
 
 def test_an_intel_python_is_passed_over(mac: Mac) -> None:
     mac.python("python3", "x86_64")
-    mac.python("python3.12", "arm64")
+    mac.python("python3.15", "arm64")
     assert "echo arm64" in (mac.environment() / "bin" / "python").read_text()
 
 
@@ -154,24 +154,24 @@ def test_a_mac_that_cannot_run_mlx_is_told_why(mac: Mac, name: str, text: str, r
 
 
 @pytest.mark.parametrize("version", [PYTHONS[0], PYTHONS[-1]])
-@pytest.mark.parametrize("unfit", ["3.10", "3.14t", "3.16"])
+@pytest.mark.parametrize("unfit", ["3.13", "3.15t", "3.16"])
 def test_a_python_without_wheels_is_passed_over(mac: Mac, unfit: str, version: str) -> None:
     mac.python("python3", version=unfit)
     mac.python(f"python{version}", version=version)
     assert mac.version() == version
 
 
-@pytest.mark.parametrize("place", [".pyenv/versions/3.13.1", ".local/share/uv/python/cpython-3.13.1-macos"])
+@pytest.mark.parametrize("place", [".pyenv/versions/3.15.1", ".local/share/uv/python/cpython-3.15.1-macos"])
 def test_the_pythons_of_pyenv_and_uv_are_found(mac: Mac, place: str) -> None:
     mac.python("python3", version="3.9")
     (mac.home / place / "bin").mkdir(parents=True)
-    mac.python(str(mac.home / place / "bin" / "python3"), version="3.13")
-    assert mac.version() == "3.13"
+    mac.python(str(mac.home / place / "bin" / "python3"), version="3.15")
+    assert mac.version() == "3.15"
 
 
 def test_a_named_python_replaces_the_environment_and_stays(mac: Mac) -> None:
     mac.python("other", version="3.14")
-    assert (mac.version(), mac.version(MESHINFER_PYTHON="other")) == ("3.12", "3.14")
+    assert (mac.version(), mac.version(MESHINFER_PYTHON="other")) == ("3.15", "3.14")
     (mac.programs / "python3").unlink()
     (mac.checkout / "pyproject.toml").write_text("an update")
     assert mac.version() == "3.14"
@@ -182,7 +182,7 @@ def test_an_unfit_environment_is_replaced_and_its_extras_outlive_a_failure(mac: 
     (environment / "lib" / "llama_cpp").touch()
     mac.python(str(environment / "bin" / "python"), version="3.16")
     assert mac.run(OFFLINE="1").returncode == 1
-    assert mac.version() == "3.12"
+    assert mac.version() == "3.15"
     assert (environment / "restored" / "llama_cpp").exists()
     assert not (environment / ".meshinfer-replaced").exists()
 
@@ -230,7 +230,7 @@ def test_python_is_downloaded_only_with_consent(
     mac: Mac, has_uv: bool, typed: bytes, variable: str, agrees: bool
 ) -> None:
     mac.python("python3", version="3.9")
-    mac.python("download", version="3.13")
+    mac.python("download", version="3.15")
     mac.program("uv" if has_uv else "remote-uv", UV)
     mac.program("curl", """touch "$HOME/curl"; echo 'cp "$PATH/remote-uv" "$UV_UNMANAGED_INSTALL/uv"' """)
     keyboard, terminal = os.openpty()

@@ -105,7 +105,7 @@ def test_the_table_of_native_parsers_has_the_locked_versions() -> None:
 
 @pytest.mark.parametrize("kind", ["extras", "lock file"])
 def test_a_mac_gets_no_opencv_that_lacks_a_wheel_for_macos_14(kind: str) -> None:
-    assert "5.1.0.95" not in _on_a_mac(kind, "3.13")["opencv-python"]
+    assert "5.1.0.95" not in _on_a_mac(kind, PYTHONS[-1])["opencv-python"]
 
 
 def test_the_changelog_begins_with_this_version() -> None:

@@ -115,7 +115,7 @@ class Namesakes:
                 try:
                     info = await self._node.model_cards.get(model.model_id)
                     differs = await trio.to_thread.run_sync(_differs, model, info, abandon_on_cancel=True)
-                except (MeshinferError, OSError):  # keep the result of the previous comparison
+                except MeshinferError, OSError:  # keep the result of the previous comparison
                     differs = model.model_id in self._registry.found_namesakes
                 if differs:
                     found[model.model_id] = model.distinct_id

@@ -12,12 +12,11 @@ No route deletes anything else. All three return the same structure, which lists
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Annotated, Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from pydantic import BaseModel, ConfigDict
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.admin.plan_schemas import documented_as
 from meshinfer.api.backend import Backend

@@ -21,13 +21,12 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, Literal, NotRequired
+from typing import Any, Literal, NotRequired, TypedDict
 
 import trio
 from pydantic import BaseModel
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.admin.schemas import CancelledPull, DeletedModel, PullAnswer, PullsAnswer, RemainingCopy
 from meshinfer.api.admin.unloading import require_unneeded, require_unneeded_name, unload_idle

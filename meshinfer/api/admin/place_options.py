@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import trio
 from pydantic import BaseModel, ConfigDict, Field
 from starlette.datastructures import QueryParams
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.admin.models import form_to_pull, take_found_model
 from meshinfer.api.admin.placements import placement_from_json

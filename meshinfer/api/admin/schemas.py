@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Literal, NotRequired
-
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
+from typing import Any, Literal, NotRequired, TypedDict
 
 from meshinfer.api.admin.plan_schemas import (
     DeclinedNode,

@@ -25,7 +25,7 @@ from meshinfer.api.parameters.request_fields import reasoning_arguments
 from meshinfer.api.preparation import Preparation
 from meshinfer.api.prompting.prompts import Prompt
 from meshinfer.base.ids import session_id_for
-from meshinfer.prefix_cache.blocks import shared_length
+from meshinfer.base.sequences import shared_length
 from meshinfer.text.completion import TextDelta
 from meshinfer.wire.images import Image, ImageLayout
 from meshinfer.wire.records import PromptOutline, Sampling

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from pydantic import Field, SkipValidation, WithJsonSchema
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.decisions.questions import (
     MAX_OPTIONS,
@@ -152,7 +151,9 @@ class _SystemOneDialect(DecisionDialect):
     def response(self, results: Sequence[OptionProbabilities], usage: Usage) -> _SystemOneResponse:
         return {
             "model": self.name,
-            "answers": dict(zip(self.questions, map(_answer, self.questions.values(), results), strict=True)),
+            "answers": dict(
+                zip(self.questions, map(_answer, self.questions.values(), results, strict=False), strict=True)
+            ),
             "usage": {"input_tokens": usage.prompt_tokens, "output_tokens": 0},
             "prompt_eval_cached_count": usage.cached_tokens,
         }

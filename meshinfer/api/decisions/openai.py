@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import Annotated, Any, Literal, NotRequired
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from pydantic import Field, SkipValidation, WithJsonSchema
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.decisions.questions import (
     MAX_OPTIONS,
@@ -236,7 +235,7 @@ class _DecisionsDialect(DecisionDialect):
     def response(self, results: Sequence[OptionProbabilities], usage: Usage) -> _Decision:
         return {
             "model": self.name,
-            "answers": [*map(_answer, self.questions, results)],
+            "answers": [*map(_answer, self.questions, results, strict=False)],
             "usage": {
                 "input_tokens": usage.prompt_tokens,
                 "input_tokens_details": {"cached_tokens": usage.cached_tokens, "cache_write_tokens": 0},

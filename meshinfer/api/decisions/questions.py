@@ -6,7 +6,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel
 
@@ -18,8 +18,6 @@ from meshinfer.api.images.parts import Content
 from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved
 from meshinfer.api.parameters.request_fields import refuse_misspelt, without_nulls
 from meshinfer.text.interface import TextSide
-
-_Model = TypeVar("_Model", bound=BaseModel)
 
 MAX_QUESTIONS, MAX_OPTIONS = 400, 255
 """OpenAI's limits. Ollama's are lower."""
@@ -122,14 +120,14 @@ def _softmax(logits: Sequence[float]) -> OptionProbabilities:
     return OptionProbabilities(tuple(weight / total for weight in weights))
 
 
-def parsed_body(model: type[_Model], body: Mapping[str, Any]) -> _Model:
+def parsed_body[Model: BaseModel](model: type[Model], body: Mapping[str, Any]) -> Model:
     """Validate a request body. Raises BadParameter."""
     refuse_unserved(body, _UNSERVED)
     refuse_misspelt(body, model.model_fields)
     return validated(model, without_nulls(body))
 
 
-def parsed_question(types: Mapping[str, type[_Model]], given: Any, path: str) -> _Model:
+def parsed_question[Model: BaseModel](types: Mapping[str, type[Model]], given: Any, path: str) -> Model:
     """Validate a question as the model for its `type`. pydantic's unions would add the type to an error's path."""
     if not isinstance(given, Mapping):
         raise BadParameter(path, what_is(path, given), expected="an object")

@@ -164,7 +164,7 @@ class DetachedApi(Endpoints):
         completion_id = request.path_params["completion_id"]
         try:
             await self._requests.delete(await self._completion(request))
-        except (NotFound, PeerLost):
+        except NotFound, PeerLost:
             if match := _COMPLETION_ID.fullmatch(completion_id):
                 await self._requests.delete_unseen(
                     match[1], client_key_id(request), _CHAT_LIFE_SECONDS + _UNREAD_CHAT_SECONDS

@@ -12,10 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Literal, NotRequired, TypeVar
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from pydantic import BeforeValidator, Field, WithJsonSchema
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.embeddings.job import MAX_INPUTS, Embedded, EmbeddingInput
 from meshinfer.api.embeddings.vectors import as_base64, object_with_list, sigmoid, vectors_of
@@ -46,7 +45,6 @@ _Texts = Annotated[Any, WithJsonSchema({"anyOf": [_TEXT, {"type": "array", "item
 _DOCUMENT = {"type": "object", "required": ["text"], "properties": {"text": _TEXT}}
 _Documents = Annotated[Any, WithJsonSchema({"type": "array", "items": {"anyOf": [_TEXT, _DOCUMENT]}})]
 _OptionalModel = Annotated[str, Field(max_length=256)]
-_Body = TypeVar("_Body", bound=Tolerant)
 
 _INPUT_FIELDS = ("text", "texts", "content", "messages")
 """Other servers' names for the input field.
@@ -290,7 +288,7 @@ def _document_text(index: int, document: Any) -> str:
 # --- parts ----------------------------------------------------------------------------------------
 
 
-def _parse(body: Mapping[str, Any], kind: type[_Body]) -> _Body:
+def _parse[Body: Tolerant](body: Mapping[str, Any], kind: type[Body]) -> Body:
     given = without_nulls(body)
     for name in filter(given.get, ("image", "images")):
         raise UnsupportedParameter(name, f"'{name}' is not supported: this route takes only text", do="leave it out")

@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
 import trio
@@ -48,9 +47,6 @@ _KEY_THREADS = 2
 
 TOKEN_BYTES = 40
 """The memory of a token id: a Python integer, and the pointer to it in a tuple."""
-
-_Result = TypeVar("_Result")
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class RequestAccount:
@@ -93,13 +89,13 @@ class RequestAccount:
             self._pool.add(self, -(self.size_bytes if size_bytes is None else size_bytes))
             self._pool.wake()
 
-    async def in_thread(
+    async def in_thread[*Arguments, Result](
         self,
-        work: Callable[[*_Arguments], _Result],
-        *arguments: *_Arguments,
+        work: Callable[[*Arguments], Result],
+        *arguments: *Arguments,
         abandon_on_cancel: bool = False,
         limiter: trio.CapacityLimiter | None = None,
-    ) -> _Result:
+    ) -> Result:
         """Run `work` in a thread, within the client key's thread limit. The owner's requests use `limiter` instead."""
         if self._pool and self.client_key_id:
             limiter = self._pool.threads.setdefault(self.client_key_id, trio.CapacityLimiter(_KEY_THREADS))

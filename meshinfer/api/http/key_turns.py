@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, nullcontext
-from typing import TypeVar
 from weakref import WeakValueDictionary
 
 import trio
-
-_Result = TypeVar("_Result")
 
 
 class KeyTurns:
@@ -30,6 +27,6 @@ class KeyTurns:
         async with own, self._guests if client_key_id else nullcontext():
             yield
 
-    async def in_thread(self, client_key_id: str, work: Callable[[], _Result]) -> _Result:
+    async def in_thread[Result](self, client_key_id: str, work: Callable[[], Result]) -> Result:
         """Run `work` in a thread while the caller holds a `turn`. A cancelled caller does not wait for the thread."""
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._threads[bool(client_key_id)])

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
-from typing import Any, TypeVar
+from typing import Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -29,8 +29,6 @@ from meshinfer.api.http.protocols import error_body
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.spec.endpoints import JSON, described
 from meshinfer.base.errors import MeshinferError, NotFound
-
-_Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
 
 _WITHOUT_VERSION = frozenset(
     (
@@ -52,10 +50,10 @@ _WITHOUT_VERSION = frozenset(
 _PREFIXES = frozenset(("v1", "api"))
 
 
-def route(method: str, *paths: str, **facts: Any) -> Callable[[_Endpoint], _Endpoint]:
+def route[Endpoint: Callable[..., Any]](method: str, *paths: str, **facts: Any) -> Callable[[Endpoint], Endpoint]:
     """Decorate a method of `Endpoints` that serves these paths. `facts` are the fields of its `Description`."""
 
-    def mark(endpoint: _Endpoint) -> _Endpoint:
+    def mark(endpoint: Endpoint) -> Endpoint:
         endpoint.__dict__["served"] = [(method, path) for path in paths]
         return described(**facts)(endpoint)
 

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.sse import to_json
 from meshinfer.base.errors import BadInput
-
-_Model = TypeVar("_Model", bound=BaseModel)
 
 SHOWN_CHARACTERS = 32
 """Maximum length of a quoted value: enough for the name of a model or a role."""
@@ -51,7 +49,7 @@ _EXPECTED: Mapping[str, str] = {
 }
 
 
-def validated(model: type[_Model], fields: Any, inside: str = "") -> _Model:
+def validated[Model: BaseModel](model: type[Model], fields: Any, inside: str = "") -> Model:
     """Validate `fields` into an instance of `model`. Raises BadParameter for the first invalid field."""
     try:
         return model.model_validate(fields)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from starlette.requests import Request
@@ -35,9 +35,6 @@ from meshinfer.models.sources.other_stores import FoundModel
 from meshinfer.text.files import read_object, suggested_sampling, template_sources
 from meshinfer.wire.model_records import ModelSettings
 
-_Key = TypeVar("_Key")
-_Fact = TypeVar("_Fact")
-
 CARD_SECONDS = 2.0
 """How long a model list waits for the cards of models on other nodes."""
 
@@ -45,14 +42,14 @@ CARD_SECONDS = 2.0
 _CONTEXT_FIELDS = ("context_length", "max_model_len", "max_input_tokens")
 
 
-async def facts_in_time(get: Callable[[_Key], Awaitable[_Fact]], model_ids: Iterable[_Key]) -> dict[_Key, _Fact]:
+async def facts_in_time[Key, Fact](get: Callable[[Key], Awaitable[Fact]], model_ids: Iterable[Key]) -> dict[Key, Fact]:
     """Call `get` for all models concurrently, and return the results that arrive within CARD_SECONDS.
 
     Broken and unreachable models are left out, because a list is useful without them.
     """
-    found: dict[_Key, _Fact] = {}
+    found: dict[Key, Fact] = {}
 
-    async def get_one(model_id: _Key) -> None:
+    async def get_one(model_id: Key) -> None:
         with suppress(MeshinferError):
             found[model_id] = await get(model_id)
 

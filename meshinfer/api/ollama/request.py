@@ -266,7 +266,7 @@ def _conversation_in(context: list[int]) -> list[dict[str, Any]]:
         reader = zlib.decompressobj()
         text = reader.decompress(bytes(context), MAX_CONTEXT_BYTES)
         messages = [_Message.model_validate(message) for message in from_json(text)]
-    except (ValueError, TypeError, zlib.error):  # pydantic's errors are ValueErrors
+    except ValueError, TypeError, zlib.error:  # pydantic's errors are ValueErrors
         raise BadParameter(
             "context",
             "'context' is not from a response of this server",

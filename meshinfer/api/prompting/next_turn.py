@@ -17,7 +17,7 @@ from meshinfer.api.dialect import AnswerEnd, GenerationInput
 from meshinfer.api.parameters.request_fields import parsed_arguments, template_call
 from meshinfer.api.prompting.prompts import Prompt
 from meshinfer.base.ids import NodeId
-from meshinfer.prefix_cache.blocks import shared_length
+from meshinfer.base.sequences import shared_length
 from meshinfer.sessions.idle_prefill import IdlePrefill
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import TextSide

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Annotated, Any, NotRequired, TypeVar
+from typing import Annotated, Any, NotRequired, TypedDict
 
 from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.dialect import GenerationInput
@@ -84,9 +83,6 @@ class _Text(TypedDict):
     prompt: str
 
 
-_Parsed = TypeVar("_Parsed", bound=_Body)
-
-
 class TokenisingApi(Endpoints):
     """Converts between text and tokens. The model need not be loaded."""
 
@@ -127,7 +123,7 @@ class TokenisingApi(Endpoints):
             lambda: dict.fromkeys(("content", "prompt"), _text(body.tokens, model)), account=account_of(request)
         )
 
-    async def _read(self, request: Request, kind: type[_Parsed]) -> tuple[_Parsed, MeantModel, TextSide]:
+    async def _read[Parsed: _Body](self, request: Request, kind: type[Parsed]) -> tuple[Parsed, MeantModel, TextSide]:
         given = await read_json_object(request, self._settings.api_body_limit_bytes)
         body = await account_of(request).in_thread(_parse, given, kind)
         resolved = await up_to_date(
@@ -151,7 +147,7 @@ class TokenisingApi(Endpoints):
         return candidates[0].model_id
 
 
-def _parse(body: Mapping[str, Any], kind: type[_Parsed]) -> _Parsed:
+def _parse[Parsed: _Body](body: Mapping[str, Any], kind: type[Parsed]) -> Parsed:
     given = without_nulls(body)
     refuse_misspelt(given, kind.model_fields)
     return validated(kind, given)

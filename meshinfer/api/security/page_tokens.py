@@ -15,10 +15,10 @@ import hmac
 import re
 import time
 from collections.abc import Callable
+from typing import TypedDict
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.backend import Backend
 from meshinfer.api.http.routing import Endpoints, route

@@ -33,11 +33,11 @@ import re
 import secrets
 import time
 from collections.abc import Callable
+from typing import TypedDict
 
 from starlette.datastructures import Headers
 from starlette.requests import Request, cookie_parser
 from starlette.responses import Response
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.errors import NotAllowed
 from meshinfer.api.http.body import read_json_object

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
-
-_Endpoint = TypeVar("_Endpoint", bound=Callable[..., Any])
+from typing import Any
 
 JSON = "application/json"
 EVENTS = "text/event-stream"
@@ -37,13 +35,13 @@ class Description:
     """
 
 
-def described(**facts: Any) -> Callable[[_Endpoint], _Endpoint]:
+def described[Endpoint: Callable[..., Any]](**facts: Any) -> Callable[[Endpoint], Endpoint]:
     """Return a decorator that attaches an OpenAPI `Description` with the fields `facts` to a function.
 
     Protocol adapters use this decorator directly. Other endpoints use it through `routing.route`.
     """
 
-    def mark(endpoint: _Endpoint) -> _Endpoint:
+    def mark(endpoint: Endpoint) -> Endpoint:
         endpoint.__dict__["description"] = replace(Description(module=endpoint.__module__), **facts)
         return endpoint
 

@@ -6,9 +6,7 @@ list.
 
 from __future__ import annotations
 
-from typing import Any, Literal, NotRequired
-
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
+from typing import Any, Literal, NotRequired, TypedDict
 
 
 class _OpenAiUsage(TypedDict):

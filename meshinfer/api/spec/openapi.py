@@ -35,7 +35,6 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.security.access import ApiRole, required_role
 from meshinfer.api.spec.endpoints import JSON, Description, description_of
-from meshinfer.base.threads import parse_python
 
 REFERENCE = "#/components/schemas/"
 
@@ -227,7 +226,7 @@ def _docstrings(model: type[Any]) -> dict[str, str]:
 def _docstrings_in(module: str) -> dict[str, dict[str, str]]:
     """The field docstrings of each class in a module."""
     classes = [
-        node for node in parse_python(inspect.getsource(sys.modules[module])).body if isinstance(node, ast.ClassDef)
+        node for node in ast.parse(inspect.getsource(sys.modules[module])).body if isinstance(node, ast.ClassDef)
     ]
     found: dict[str, dict[str, str]] = {}
     for one in classes:

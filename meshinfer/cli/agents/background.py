@@ -122,7 +122,7 @@ def runs_in_background(home: Path) -> bool:
     """Whether the home's agent is one that `ensure_agent` started."""
     try:
         return (home / _PID_NAME).read_text(encoding="utf-8").strip() == str(pid_of(home))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

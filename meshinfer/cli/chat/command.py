@@ -435,7 +435,7 @@ def _brings_text() -> bool:
     try:
         number = sys.stdin.fileno()
         kind = os.fstat(number).st_mode
-    except (OSError, ValueError, AttributeError):  # standard input is closed, or a host program has replaced it
+    except OSError, ValueError, AttributeError:  # standard input is closed, or a host program has replaced it
         return sys.stdin is not None and not sys.stdin.closed
     if stat.S_ISREG(kind):
         return os.lseek(number, 0, os.SEEK_CUR) == 0

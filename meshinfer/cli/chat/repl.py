@@ -467,7 +467,7 @@ def _parameter_value(name: str, text: str) -> Any:
             return value
     except ValidationError as error:
         expected = error.errors()[0]["msg"].replace("Input should be", "a value")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     raise BadInput(f"{name} cannot be {text!r}", expected=expected)
 

@@ -195,7 +195,7 @@ def _text(path: Path, *, is_quiet: bool = False) -> str:
     try:
         with path.open("rb") as file:
             content = file.read(_MAX_BYTES + 1)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     except OSError as error:
         raise BadInput(f"{path} cannot be read: {error.strerror}", do="check its path and its owner") from error

@@ -283,7 +283,7 @@ def show_answer(dials: Dials, messages: list[Message], page: Page, *, with_speed
     """Stream one response to `page`, then print its speed. Raises the same errors as `ask_model`."""
     try:
         answer = ask_model(dials, messages, page)
-    except (MeshinferError, KeyboardInterrupt):
+    except MeshinferError, KeyboardInterrupt:
         page.break_line()  # start the error message on a new line
         raise
     page.write("\n")

@@ -271,7 +271,7 @@ def clock(headers: Mapping[str, str], now: float) -> list[Finding]:
     """Check the local time `now` against a response's Date header. Returns no finding if the header is unusable."""
     try:
         ahead = now - parsedate_to_datetime(headers.get("Date", "")).timestamp()
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return []
     if abs(ahead) < CLOCK_SECONDS:
         return [Finding("clock", "right")]

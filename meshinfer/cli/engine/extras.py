@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import typer
 
@@ -32,7 +31,6 @@ from meshinfer.transport.home_lock import api_of
 INDEX_VARIABLE = "MESHINFER_ENGINE_INDEX"
 EXTRA_NAMES = {VLM: f"{VLM_PACKAGE} {VLM_VERSION}", LLAMA: "llama.cpp"}
 
-_Result = TypeVar("_Result")
 _AGENT_LOOKS_SECONDS = 20.0
 """Time limit for the agent to announce a newly installed extra.
 
@@ -40,7 +38,7 @@ The agent checks for extras every 2 s, and must enumerate a new engine's devices
 """
 
 
-def offering_extra(action: Callable[[], _Result], home: Path, api_key: str) -> _Result:
+def offering_extra[Result](action: Callable[[], Result], home: Path, api_key: str) -> Result:
     """Run `action`. If it fails for lack of an extra, offer the user to install the extra, then retry."""
     try:
         return action()

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import typer
@@ -42,7 +41,6 @@ from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 
-_Result = TypeVar("_Result")
 _WHAT_FITS = "`meshinfer models list` shows what fits"
 _ENGINE_FOR = {MLX_FORM: DEFAULT_ENGINE, GGUF_FORM: LLAMA_ENGINE}
 
@@ -90,9 +88,9 @@ def _chosen_on_hub(model_id: ModelId, topology: Topology, engine: str) -> dict[s
     return {}
 
 
-def with_form(
+def with_form[Result](
     alias: str,
-    action: Callable[[str], _Result],
+    action: Callable[[str], Result],
     url: str | None,
     api_key: str,
     home: Path | None,
@@ -104,7 +102,7 @@ def with_form(
     asks: bool = False,
     use_disk: Callable[[], None] | None = None,
     predicts: bool = False,
-) -> _Result:
+) -> Result:
     """Call `action` with the id of the best model format for the mesh, or of a fallback if that is unavailable.
 
     Args:

@@ -254,7 +254,7 @@ def _from_mesh(
         for line in stream_lines(api, api_key, "/models/pull" if stored else "/models/fetch", {"model": model_id}):
             if "done_bytes" in line:
                 show(Progress(f"copying {model_id} from the mesh", line["done_bytes"], line["total_bytes"]))
-    except (NoRoom, MissingExtra, FileInUse):
+    except NoRoom, MissingExtra, FileInUse:
         raise  # a download from the hub would fail in the same way
     except MeshinferError as error:
         err.print(f"Not copied from the mesh: {error}", markup=False)

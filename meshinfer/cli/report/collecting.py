@@ -75,7 +75,7 @@ def collect(
     tell("reading the logs …")
     try:
         _ask_mesh(facts, agent_url(api, home, updates=False), api_key)
-    except (NoAgent, DeadlineExceeded):  # the checks say so
+    except NoAgent, DeadlineExceeded:  # the checks say so
         facts.logs[""] = _latest(partial(read_log, place))
     facts.findings = run_checks(api, home, api_key, tell)
     facts.private |= {name: "<laptop>" for name in known_names().values() if name not in facts.names.values()}
@@ -114,7 +114,7 @@ def _measured(
             model = mesh_model(agent.url, api_key, name)
             with workbench(agent, model, tell) as bench:
                 return Measurement(bench, DEFAULT_POINTS, DEFAULT_REPEATS, secrets.randbits(32), tell).of([None])[0]
-    except (UnknownModel, Forbidden):
+    except UnknownModel, Forbidden:
         raise
     except MeshinferError as error:
         return error

@@ -80,7 +80,7 @@ def load_mtmd() -> Any:
     """Import the Python binding of mtmd, llama.cpp's image encoder. Raises MissingExtra if this build lacks it."""
     try:
         mtmd: Any = importlib.import_module("llama_cpp.mtmd_cpp")
-    except (ImportError, OSError, RuntimeError, AttributeError):
+    except ImportError, OSError, RuntimeError, AttributeError:
         raise MissingExtra(
             "llama.cpp was built without mtmd on this node, so it cannot read images",
             do="run `meshinfer engine install` there",

@@ -159,7 +159,7 @@ def read_table(path: Path) -> SettingsTable:
         if path.suffix == ".plist":
             return table(read_preferences(path))
         return tomllib.loads(read_text(path)) if path.suffix == ".toml" else parse_json(read_text(path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -25,7 +25,7 @@ def read_notebook(file: bytes, name: str) -> Extracted | None:
     try:
         book = json.loads(content)
         cells = book["cells"] if "cells" in book else [each for sheet in book["worksheets"] for each in sheet["cells"]]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None
     language = book.get("metadata", {}).get("language_info", {}).get("name", "")
     text, sections, pictures = list[str](), list[tuple[str, int]](), 0

@@ -247,7 +247,7 @@ def _is_intact(file: Path, download: KitDownload) -> bool:
     try:
         with zipfile.ZipFile(file) as wheel:
             return wheel.testzip() is None
-    except (zipfile.BadZipFile, zlib.error, EOFError):
+    except zipfile.BadZipFile, zlib.error, EOFError:
         return False
 
 

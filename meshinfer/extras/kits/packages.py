@@ -30,7 +30,7 @@ from meshinfer.system.processes import SECRET_VARIABLES, run_tool
 LLAMA_CUDA_FOLDER = "cu130"
 """The index folder of llama.cpp's CUDA build. That build uses the CUDA libraries that MLX's CUDA build installs."""
 _KIT_LOCK = Path(__file__).with_name("requirements.txt")
-_TOOLS = ("py-rattler", "uv", "zstandard")
+_TOOLS = ("py-rattler", "uv")
 _IN_EVERY_KIT = ("diskcache", "pip")
 _ENTRY = re.compile(r"^([\w.-]+)==.*(?:\n +--hash.*)*", re.MULTILINE)
 _RESOLVE_SECONDS = 600.0

@@ -82,15 +82,13 @@ def write_zip(archive: Path, files: Iterable[tuple[str, bytes]]) -> None:
 
 def _members(package: Path) -> Iterator[tuple[tarfile.TarInfo, bytes]]:
     """The files of a `.conda` package that meshinfer uses, and its licences."""
-    zstandard = importlib.import_module("zstandard")
     with zipfile.ZipFile(package) as outer:
         for name in sorted(name for name in outer.namelist() if name.endswith(".tar.zst")):
-            with tarfile.open(fileobj=zstandard.ZstdDecompressor().stream_reader(outer.open(name)), mode="r|") as inner:
+            with tarfile.open(fileobj=outer.open(name), mode="r|zst") as inner:
                 for member in inner:
                     if _USED.fullmatch(member.name) and not _UNUSED.search(member.name) and not member.isdir():
                         content = inner.extractfile(member) if member.isfile() else None
                         licences = f"licenses/{package.name.rsplit('-', 2)[0]}/"
-                        # Debian 12's Python 3.11.2 lacks `TarInfo.replace`.
                         member.name = member.name.replace("info/licenses/", licences)
                         member.pax_headers = {}  # PAX headers would override the new name
                         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""

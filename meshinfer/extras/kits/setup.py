@@ -31,7 +31,7 @@ def main(step: str, place: str, scratch: str, subject: str, *options: str) -> No
             sys.exit(not set_up_home(source, contents, Path(scratch), subject, options))
     except MeshinferError as error:
         sys.exit(printable(str(error)))
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         sys.exit(130)
 
 

@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import typer
 
@@ -39,14 +38,12 @@ from meshinfer.transport.home_lock import api_of, make_home
 _SPARE_BYTES = 5 * GIB
 """The laptop keeps a copy of the kit only if this much disk space stays free."""
 
-_Result = TypeVar("_Result")
-
 
 def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command: str, options: Sequence[str]) -> bool:
     """Run the optional steps after a successful installation. Returns False if one has failed; the others still run."""
     home, failures = default_home(), list[str]()
 
-    def attempt(what: str, step: Callable[[], _Result]) -> _Result | None:
+    def attempt[Result](what: str, step: Callable[[], Result]) -> Result | None:
         try:
             return step()
         except (MeshinferError, OSError) as error:

@@ -12,8 +12,8 @@ from packaging.utils import InvalidWheelFilename, parse_wheel_filename
 
 from meshinfer.base.errors import BadInput
 
-PYTHON_VERSION = (3, 13)
-"""The oldest Python that meshinfer supports on every system."""
+PYTHON_VERSION = (3, 14)
+"""The newest Python that `scripts/lock_pythons.py` found on conda-forge for every system."""
 _MACOS_RELEASES = (14, 15, 26)
 """The macOS releases for which MLX has separate wheels. Only the newest wheel uses the matrix units of recent Macs."""
 

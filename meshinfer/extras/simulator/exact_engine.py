@@ -19,13 +19,14 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Activations, Array, CacheSize, LayerPrefill, MemoryReading, Sample, SampleInput
 from meshinfer.extras.simulator.exact_answers import exact_token
 from meshinfer.extras.simulator.exact_images import ExactEncoder, with_features
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_positions import indivisible
-from meshinfer.prefix_cache.blocks import KvBlock, block_start, shared_length
+from meshinfer.prefix_cache.blocks import KvBlock, block_start
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Tensor, TensorSpec

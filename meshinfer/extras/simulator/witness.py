@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
 import trio
@@ -23,8 +23,6 @@ from meshinfer.extras.simulator.guarantees import Reading, rest_violations, trac
 from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.topology.devices import CPU_DEVICE
-
-_T = TypeVar("_T")
 
 REST_SECONDS = 5.0
 """Time after the last response and fault within which the nodes must return to their previous state."""
@@ -44,7 +42,7 @@ def replays(seed: int) -> None:
     scheduler._r.seed(seed)  # noqa: SLF001
 
 
-def run_repeatably(main: Callable[[], Awaitable[_T]], seed: int, clock: trio.abc.Clock | None = None) -> _T:
+def run_repeatably[T](main: Callable[[], Awaitable[T]], seed: int, clock: trio.abc.Clock | None = None) -> T:
     """Run `main` deterministically in virtual time.
 
     Work meant for threads runs inline, because their timing would depend on this machine's load.

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import NodeId
@@ -44,7 +44,6 @@ SNAPSHOTS_IN_SERIES = 2
 One is not enough: stages are at different positions when a node fails, so some may lack the latest snapshot.
 """
 
-T = TypeVar("T")
 Has = Callable[[CacheKind, BlockName, range], bool]
 """The signature of `BlockStore.has`, which checks whether this node stores some layers of a block."""
 
@@ -302,7 +301,7 @@ class Catalogue:
         return total
 
 
-def _discard(groups: dict[tuple[CacheKind, T], set[BlockKey]], group: tuple[CacheKind, T], key: BlockKey) -> None:
+def _discard[T](groups: dict[tuple[CacheKind, T], set[BlockKey]], group: tuple[CacheKind, T], key: BlockKey) -> None:
     if (keys := groups.get(group)) is not None:
         keys.discard(key)
         if not keys:

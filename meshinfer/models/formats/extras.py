@@ -136,5 +136,5 @@ def installed_llama_build() -> str:
     """Identify the installed llama.cpp build by its file list with digests; "" if there is none. This call blocks."""
     try:
         return metadata.distribution(LLAMA_PACKAGE).read_text("RECORD") or LLAMA_PACKAGE
-    except (metadata.PackageNotFoundError, OSError):
+    except metadata.PackageNotFoundError, OSError:
         return ""

@@ -461,7 +461,7 @@ def is_gguf(path: Path) -> bool:
             return False
         with path.open("rb") as file:
             return file.read(4) == b"GGUF"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

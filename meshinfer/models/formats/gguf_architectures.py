@@ -153,7 +153,7 @@ def is_companion_file(file: Path) -> bool:
     """Whether a local GGUF file is auxiliary, such as a projector or a draft head. False if it cannot be read."""
     try:
         return is_companion(read_model_header(gguf_parts(file), vocabulary=False))
-    except (CorruptModel, OSError):
+    except CorruptModel, OSError:
         return False
 
 

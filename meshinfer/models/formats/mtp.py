@@ -18,7 +18,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.filenames import CONFIG
@@ -26,7 +26,6 @@ from meshinfer.models.formats.safetensors import read_tensor_headers
 from meshinfer.models.formats.weight_files import find_weight_files
 
 HeadFamily = Literal["qwen", "qwen4", "deepseek", "nemotron"]
-_Tensor = TypeVar("_Tensor")
 
 FAMILIES: dict[str, HeadFamily] = {
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_next"), "qwen"),
@@ -84,7 +83,7 @@ def files_with(directory: Path, is_wanted: Callable[[str], object]) -> list[str]
     return [file for file in files if any(is_wanted(tensor.name) for tensor in read_tensor_headers(directory / file))]
 
 
-def without_head(config: Mapping[str, Any], tensors: Mapping[str, _Tensor]) -> dict[str, _Tensor]:
+def without_head[Tensor](config: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return `tensors` without those of the MTP head."""
     return {name: tensor for name, tensor in tensors.items() if name_in_head(config, name) is None}
 

@@ -106,7 +106,7 @@ def translation(metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...
         return None
     try:
         rule(model)
-    except (TypeError, ValueError, IndexError):  # the header's validation reports the fault later
+    except TypeError, ValueError, IndexError:  # the header's validation reports the fault later
         return None
     model.hide_embedded()
     _drop_unset(model)

@@ -107,7 +107,7 @@ def called(directory: Path) -> str:
     """What the user calls the model in `directory`: its id if it is stored, otherwise the path."""
     try:
         return str(read_json(directory / MANIFEST)["info"]["card"]["model_id"])
-    except (CorruptModel, OSError, KeyError, TypeError):
+    except CorruptModel, OSError, KeyError, TypeError:
         return str(directory)
 
 
@@ -120,5 +120,5 @@ def _settings(path: Path) -> dict[str, Any]:
     """The JSON object in a file; empty if the file is missing or invalid. Other checks report those errors."""
     try:
         return read_json(path)
-    except (CorruptModel, OSError):
+    except CorruptModel, OSError:
         return {}

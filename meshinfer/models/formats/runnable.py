@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.threads import parse_python
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.embedders import ENCODERS
 from meshinfer.models.formats.extras import check_extra, needed_extra
@@ -185,7 +184,7 @@ def _mlx_lm() -> tuple[Path, ...]:
 def _remapped() -> dict[str, str]:
     """mlx-lm's `MODEL_REMAPPING`, parsed from its source. It maps a model type to the module that implements it."""
     for place in _mlx_lm():
-        for node in parse_python((place / "utils.py").read_text(encoding="utf-8")).body:
+        for node in ast.parse((place / "utils.py").read_text(encoding="utf-8")).body:
             if isinstance(node, ast.Assign) and "MODEL_REMAPPING" in [ast.unparse(target) for target in node.targets]:
                 return ast.literal_eval(node.value)
     return {}
@@ -198,7 +197,7 @@ def _is_architecture(module: str) -> bool:
         file = place / "models" / f"{module}.py"
         if file.is_file():
             named: set[str] = set()
-            for node in parse_python(file.read_text(encoding="utf-8")).body:
+            for node in ast.parse(file.read_text(encoding="utf-8")).body:
                 if isinstance(node, ast.ClassDef):
                     named.add(node.name)
                 elif isinstance(node, ast.ImportFrom):

@@ -91,7 +91,7 @@ def _at_its_place(known: FollowedSource) -> FollowedSource | None:
     except FileNotFoundError as error:
         is_removed = error.filename == str(path) and os.path.isdir(known.root)  # noqa: PTH112 - `Path` may raise
         return None if is_removed else known
-    except (OSError, ValueError, MeshinferError):
+    except OSError, ValueError, MeshinferError:
         # Treat an unreadable source, such as one with a half-written config, as unchanged.
         return known
 

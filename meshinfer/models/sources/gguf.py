@@ -174,7 +174,7 @@ def accepts_projector(model: Path, projector: Path, staging: PartialModel, name:
     """
     try:
         refusal = Projector(read_header(projector)).refusal(read_header(model, vocabulary=False))
-    except (CorruptModel, OSError):
+    except CorruptModel, OSError:
         refusal = "is damaged or incomplete"
     if refusal:
         staging.notes.append(f"The model takes no images: {name or 'its projector'} {refusal}.")
@@ -189,7 +189,7 @@ def accepts_head(parts: Sequence[Path], head: Path, staging: PartialModel, name:
         if with_separate_head(model, read_header(head, vocabulary=False)):
             return True
         refusal = "does not match the model"
-    except (CorruptModel, OSError):
+    except CorruptModel, OSError:
         refusal = "is damaged or incomplete"
     if lacks_head(model):
         staging.notes.append(f"The MTP head {name} is not used: it {refusal}.")

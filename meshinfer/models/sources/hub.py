@@ -244,7 +244,7 @@ class HubSource:
             )
             if not is_adapter_alone(file_names(directory)):
                 check_model(directory, trusts_code=True)
-        except (LocalEntryNotFoundError, BadInput):
+        except LocalEntryNotFoundError, BadInput:
             raise lost from None
         except CorruptModel as error:
             raise PeerLost(
@@ -285,7 +285,7 @@ def _has_newer(cache: Path, held: Manifest) -> bool:
     try:
         is_later = main.stat().st_mtime * 1000 > held.info.pulled_at_ms > 0
         return is_later and main.read_text(encoding="utf-8").strip() != held.info.repository.rpartition("@")[2]
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return False
 
 
@@ -417,6 +417,6 @@ def _check_headers(
 def _discarded_if_refused(staging: PartialModel) -> Generator[None]:
     try:
         yield
-    except (BadInput, CorruptModel):
+    except BadInput, CorruptModel:
         staging.discard()
         raise

@@ -68,7 +68,7 @@ def hub_answers(repository: str) -> Generator[None]:
     try:
         with hub_errors(repository):
             yield
-    except (MeshinferError, KeyboardInterrupt):
+    except MeshinferError, KeyboardInterrupt:
         raise
     except UnicodeEncodeError as error:
         raise BadInput(

@@ -163,7 +163,7 @@ def fetch_gguf(
     ):
         try:
             files = _check_headers(repository, revision, files, temporary, staging, watch)
-        except (BadInput, NoRoom):
+        except BadInput, NoRoom:
             if not (stored_gguf(staging.files) or any(staging.scratch.iterdir())):  # no download has begun
                 staging.discard()
             raise

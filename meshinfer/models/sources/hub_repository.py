@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import TypeVar
 
 import httpx
 from huggingface_hub import HfApi, constants, get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
@@ -69,9 +68,6 @@ _POLL_SECONDS = 0.2
 _HEADER_BYTES = 32 * 1024
 """Size of the first request for a header. A 5 GB file of a 4-bit model has a header of 20 to 30 KB."""
 _SHA256_DIGITS = 64
-
-_In = TypeVar("_In")
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +199,7 @@ class HubRepository:
                 found.update(names)
         return found
 
-    def _ask(self, request: Callable[[], _T], on_pause: Callable[[str], None], poll: Callable[[], None]) -> _T:
+    def _ask[T](self, request: Callable[[], T], on_pause: Callable[[str], None], poll: Callable[[], None]) -> T:
         """Call the hub's library, and retry while the hub is busy."""
         tries = 0
         while True:
@@ -434,9 +430,9 @@ def _is_complete(path: Path, file: HubFile) -> bool:
     return path.is_file() and file.size_bytes in (None, path.stat().st_size)
 
 
-def _in_parallel(
-    job: Callable[[_In], _T], items: Sequence[_In], progress: _SharedProgress, poll: Callable[[int], None]
-) -> list[_T]:
+def _in_parallel[In, T](
+    job: Callable[[In], T], items: Sequence[In], progress: _SharedProgress, poll: Callable[[int], None]
+) -> list[T]:
     """Run `job` on each item in parallel threads, and return the results in order.
 
     `poll` is called several times a second with the number of finished items.
@@ -445,7 +441,7 @@ def _in_parallel(
     the exit.
     """
     todo = deque(enumerate(items))
-    finished: SimpleQueue[tuple[int, _T] | BaseException] = SimpleQueue()
+    finished: SimpleQueue[tuple[int, T] | BaseException] = SimpleQueue()
 
     def work() -> None:
         try:
@@ -459,7 +455,7 @@ def _in_parallel(
             finished.put(error)
 
     threads = [threading.Thread(target=work, name="hub", daemon=True) for _ in items[:_DOWNLOADS_AT_ONCE]]
-    results: dict[int, _T] = {}
+    results: dict[int, T] = {}
     try:
         for thread in threads:
             thread.start()

@@ -18,7 +18,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -27,8 +26,6 @@ from meshinfer.models.disk import paths_like
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.ollama_names import DEFAULT_HOSTS
 from meshinfer.system.file_names import typed_path
-
-_Decoded = TypeVar("_Decoded")
 
 _TREES = ("manifests-v2", "manifests")
 _MEDIA_TYPE = "application/vnd.ollama.image."
@@ -241,10 +238,10 @@ def _blob(root: Path, digest: str) -> Path | None:
     return root / "blobs" / f"sha256-{found[1]}" if (found := _DIGEST.fullmatch(digest)) else None
 
 
-def _decoded(path: Path, kind: type[_Decoded]) -> _Decoded | None:
+def _decoded[Decoded](path: Path, kind: type[Decoded]) -> Decoded | None:
     try:
         if not path.is_file() or path.stat().st_size > _MAX_MANIFEST_BYTES:
             return None
         return msgspec.json.decode(path.read_bytes().removeprefix(b"\xef\xbb\xbf"), type=kind)
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return None

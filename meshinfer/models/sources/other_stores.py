@@ -108,7 +108,7 @@ def judged(model: FoundModel) -> FoundModel:
             return model
         statuses = [(part, part.stat()) for part in (ollama and ollama.gguf_parts()) or gguf_parts(model.path)]
         return replace(model, **_verdict(*((part, each.st_size, each.st_mtime_ns) for part, each in statuses)))
-    except (CorruptModel, OSError):
+    except CorruptModel, OSError:
         return replace(model, problem="its file is incomplete or damaged")
 
 

@@ -118,7 +118,7 @@ def with_retries(read_chunk: ReadChunk) -> ReadChunk:
         for pause_seconds in _RETRY_PAUSES_SECONDS:
             try:
                 return await read_once(request)
-            except (PeerLost, DeadlineExceeded):
+            except PeerLost, DeadlineExceeded:
                 await trio.sleep(pause_seconds)
         return await read_once(request)
 

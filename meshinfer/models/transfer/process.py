@@ -288,7 +288,7 @@ class PieceProcess(PieceTransfers):
                 return Done()  # all work ended when the process exited, perhaps in `close`
             try:
                 reply = self._exchange(request, connection)
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 # The process has just exited for being idle, or was killed, so retry with a new one.
                 self._end()
                 try:
@@ -500,7 +500,7 @@ def main(descriptor: int) -> None:
             if worker is not None and worker.is_busy:
                 continue
             break
-        except (EOFError, OSError):  # the connection is reset if the agent has exited without reading a reply
+        except EOFError, OSError:  # the connection is reset if the agent has exited without reading a reply
             break
         request = REQUESTS.decode(data, MAX_INDEX_BYTES)
         reply: Any = Done()

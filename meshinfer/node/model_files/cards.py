@@ -95,7 +95,7 @@ class ModelCards:
         try:
             # Check the local store too, because its copy may be too new to have been announced.
             local = self._local(placement.model_id)
-        except (MeshinferError, OSError):  # a damaged copy is reported when it is used
+        except MeshinferError, OSError:  # a damaged copy is reported when it is used
             local = None
         return not (local and local.card.digest == placement.model_digest and local.pulled_at_ms >= newest.pulled_at_ms)
 

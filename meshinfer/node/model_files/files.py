@@ -351,7 +351,7 @@ class ModelFiles:
             self._corrected.add(model_id)
         try:
             return await self._text_directory(model_id)
-        except (CorruptModel, ShortChunk):
+        except CorruptModel, ShortChunk:
             # Retry with a fresh model card: the peer may have updated the model before gossip announced it.
             self._cards.forget(model_id)
             return await self._text_directory(model_id)
@@ -465,7 +465,7 @@ class ModelFiles:
             node = next(node for node in holders if node not in failed)
             try:
                 reply = await self._call(node, MODEL_CHUNK, encode(request), CHUNK_CALL_SECONDS)
-            except (PeerLost, DeadlineExceeded):
+            except PeerLost, DeadlineExceeded:
                 failed.add(node)
                 raise
             except UnknownModel:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TypeVar
 
 import trio
 
@@ -73,9 +72,6 @@ class Transfer:
         return self._meter.report(self.model_id)
 
 
-_T = TypeVar("_T", bound=Transfer)
-
-
 class Transfers:
     """Lists the running transfers of model files to this node, so that its card can show their progress."""
 
@@ -83,7 +79,7 @@ class Transfers:
         self._running: list[Transfer] = []
 
     @contextmanager
-    def running(self, transfer: _T) -> Generator[_T]:
+    def running[T: Transfer](self, transfer: T) -> Generator[T]:
         """List `transfer` as running while this context is open."""
         self._running.append(transfer)
         try:

@@ -16,7 +16,6 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 import trio
 
@@ -79,7 +78,6 @@ RETRY_SECONDS = 2.0
 TRIES = 3
 """Maximum attempts at distributing a model's layers, and maximum consecutive failed calls to one node."""
 
-_Result = TypeVar("_Result")
 Take = Callable[[ShareRequest, NodeId], Awaitable[tuple[str, ...]]]
 """Stores this node's layers of a model, and returns the files still missing (`ModelFiles.take_share`)."""
 ReportProgress = Callable[[Progress], None]
@@ -184,15 +182,15 @@ class Spreading:
             return
         raise why
 
-    async def _outlast_outages(
+    async def _outlast_outages[Result](
         self,
-        step: Callable[[], Awaitable[_Result]],
+        step: Callable[[], Awaitable[Result]],
         model_id: ModelId,
         shares: Collection[Seat],
         report: ReportProgress,
         *,
         is_under_way: bool,
-    ) -> _Result:
+    ) -> Result:
         """Run `step`, retrying it during network outages.
 
         The step is retried while a node is absent and the model cannot be planned without it. `is_under_way` means that
@@ -424,7 +422,7 @@ class Spreading:
                 reply = decode(
                     ShareTaken, await self._this_node.mesh.call(node, TAKE_SHARE, encode(request), CALL_SECONDS)
                 )
-            except (PeerLost, DeadlineExceeded):
+            except PeerLost, DeadlineExceeded:
                 failures += 1
                 if failures == TRIES:
                     raise

@@ -34,9 +34,10 @@ from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import OutOfMemory
 from meshinfer.base.ids import digest_hex
+from meshinfer.base.sequences import shared_length
 from meshinfer.pipeline.caching.rolling_snapshots import saved_position
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
-from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, block_start, shared_length
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, block_start
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import SequenceCache
@@ -394,5 +395,5 @@ class BlockWriter:
     def _export(self, source: Any, length: int, name: BlockName) -> Sequence[bytes | memoryview] | None:
         try:
             return self._stage.export_block(source, length, name.end, with_state=name.with_state)
-        except (MemoryError, OutOfMemory):
+        except MemoryError, OutOfMemory:
             return None

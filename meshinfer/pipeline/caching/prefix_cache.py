@@ -41,15 +41,14 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import SequenceCache, Snapshot
 from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.replay_log import ReplayLog
 from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import SessionStart
 
@@ -71,9 +70,6 @@ _LOG_ENDS_PART = 8
 
 Without these activations to replay, a failover must recompute from the latest snapshot.
 """
-
-
-_Cache = TypeVar("_Cache", bound=SequenceCache)
 
 
 @dataclass(slots=True)
@@ -136,11 +132,11 @@ class Trace:
 
 
 @dataclass(slots=True, eq=False)
-class KeptCaches(Generic[_Cache]):
+class KeptCaches[Cache: SequenceCache]:
     """A prefix cache entry: the KV cache of a session that has stopped running."""
 
     tokens: list[int]
-    caches: _Cache
+    caches: Cache
     log: ReplayLog | None
     is_interrupted: bool = False
     """Whether the session was interrupted before its end, so that its origin may be about to reopen it."""
@@ -174,13 +170,13 @@ class KeptCaches(Generic[_Cache]):
         if self.log is not None:
             self.log.cut(length)
 
-    def absorb(self, other: KeptCaches[_Cache]) -> None:
+    def absorb(self, other: KeptCaches[Cache]) -> None:
         """Take over the state snapshots of `other`, a cache entry for a prefix of this one, up to MOST_SNAPSHOTS."""
         for position, snapshot in other.snapshots.items():
             if len(self.snapshots) < MOST_SNAPSHOTS:
                 self.snapshots.setdefault(position, snapshot)
 
-    def copy(self) -> KeptCaches[_Cache]:
+    def copy(self) -> KeptCaches[Cache]:
         """A copy-on-write copy of this entry."""
         log = self.log.copy() if self.log else None
         return KeptCaches(list(self.tokens), self.caches.copy(), log, snapshots=dict(self.snapshots), salt=self.salt)
@@ -190,7 +186,7 @@ def _up_to(snapshots: Mapping[int, Snapshot], length: int) -> dict[int, Snapshot
     return {position: snapshot for position, snapshot in snapshots.items() if position <= length}
 
 
-def _snapshot_bytes(owners: Iterable[Trace | KeptCaches[_Cache]]) -> int:
+def _snapshot_bytes[Cache: SequenceCache](owners: Iterable[Trace | KeptCaches[Cache]]) -> int:
     return sum({id(each): each.size_bytes for owner in owners for each in owner.snapshots.values()}.values())
 
 
@@ -207,7 +203,7 @@ def _shorten_logs(logs: Sequence[ReplayLog], size_bytes: int, spared: int = 0) -
     return freed
 
 
-class SessionTable(Generic[_Cache]):
+class SessionTable[Cache: SequenceCache]:
     """Tracks one stage's running sessions and its in-memory prefix cache.
 
     Args:
@@ -237,7 +233,7 @@ class SessionTable(Generic[_Cache]):
         """
         self._running: dict[int, Trace] = {}
         """The running sessions, by session number."""
-        self._kept: list[KeptCaches[_Cache]] = []
+        self._kept: list[KeptCaches[Cache]] = []
         """The entries of the prefix cache, least recently used first."""
         self._held_until = math.inf
         """The time at which the slots reserved for interrupted sessions are released. Infinite during a failover."""
@@ -247,10 +243,10 @@ class SessionTable(Generic[_Cache]):
         return len(self._kept)
 
     @property
-    def entries(self) -> Sequence[KeptCaches[_Cache]]:
+    def entries(self) -> Sequence[KeptCaches[Cache]]:
         return tuple(self._kept)
 
-    def entries_with(self, salt: str) -> list[KeptCaches[_Cache]]:
+    def entries_with(self, salt: str) -> list[KeptCaches[Cache]]:
         """The prefix cache entries that a session with this cache salt may reuse."""
         return [kept for kept in self._kept if kept.salt == salt]
 
@@ -314,7 +310,7 @@ class SessionTable(Generic[_Cache]):
 
     # --- prefix cache ---------------------------------------------------------------------------
 
-    def keep_one(self, trace: Trace, caches: _Cache, *, is_interrupted: bool = False) -> None:
+    def keep_one(self, trace: Trace, caches: Cache, *, is_interrupted: bool = False) -> None:
         """Add a stopped session's KV cache to the prefix cache. Its trace must not be used afterwards."""
         if trace.is_cleared and not is_interrupted:
             return
@@ -335,7 +331,7 @@ class SessionTable(Generic[_Cache]):
                 self._kept.remove(other)
         self._kept.append(kept)
 
-    def keep(self, caches: Mapping[int, _Cache]) -> None:
+    def keep(self, caches: Mapping[int, Cache]) -> None:
         """After a pipeline failure, cache the running sessions whose KV caches are usable, and drop the others.
 
         Args:
@@ -373,7 +369,7 @@ class SessionTable(Generic[_Cache]):
         kept = self.find(ids, salt)
         return tuple(_up_to(kept.snapshots, kept.usable_length(ids))) if kept else ()
 
-    def find(self, tokens: list[int], salt: str = "") -> KeptCaches[_Cache] | None:
+    def find(self, tokens: list[int], salt: str = "") -> KeptCaches[Cache] | None:
         """The entry with the longest cache hit for `tokens`, or None on a miss.
 
         The entry may be longer than the hit.
@@ -381,7 +377,7 @@ class SessionTable(Generic[_Cache]):
         best = max(self.entries_with(salt), key=lambda kept: kept.usable_length(tokens), default=None)
         return best if best and best.usable_length(tokens) else None
 
-    def recall(self, tokens: list[int], salt: str) -> KeptCaches[_Cache] | None:
+    def recall(self, tokens: list[int], salt: str) -> KeptCaches[Cache] | None:
         """Take the entry with the longest cache hit for a session. An entry that is longer than the hit is copied."""
         if (best := self.find(tokens, salt)) is None:
             return None
@@ -417,7 +413,7 @@ class SessionTable(Generic[_Cache]):
                 self._kept.remove(kept)
         return True
 
-    def forget(self, caches: _Cache) -> None:
+    def forget(self, caches: Cache) -> None:
         """Remove the prefix cache entry that holds `caches`, because the engine no longer has its data."""
         self._kept[:] = [kept for kept in self._kept if kept.caches is not caches]
 
@@ -479,7 +475,7 @@ class SessionTable(Generic[_Cache]):
             _shorten_logs([log for log in logs if any(log is one.log for one in (*self._kept, *running))], excess)
             self._evict_snapshots(self.size_bytes - limit)
 
-    def _is_in_pool(self, kept: KeptCaches[_Cache]) -> bool:
+    def _is_in_pool(self, kept: KeptCaches[Cache]) -> bool:
         return self.bytes_beside_pool is not None and not kept.caches.size_bytes
 
     def _evict_from_pool(self, free_tokens: int) -> None:
@@ -516,7 +512,7 @@ class SessionTable(Generic[_Cache]):
                     freed = before - _snapshot_bytes(owners)
         return freed
 
-    def _tokens_to_free(self, kept: KeptCaches[_Cache], size_bytes: int) -> int:
+    def _tokens_to_free(self, kept: KeptCaches[Cache], size_bytes: int) -> int:
         """How many tokens to remove from the end of an entry in order to free `size_bytes`.
 
         The count takes into account that rolling back to a snapshot also frees all later snapshots.
@@ -528,7 +524,7 @@ class SessionTable(Generic[_Cache]):
             held_bytes += kept.snapshots[position].size_bytes
         return -(-size_bytes // max(1, self.token_bytes))
 
-    def _evict(self, kept: KeptCaches[_Cache], tokens: int) -> None:
+    def _evict(self, kept: KeptCaches[Cache], tokens: int) -> None:
         """Remove at least `tokens` tokens from the end of an entry, or the whole entry if no useful prefix remains."""
         length = len(kept.tokens)
         least = 0 if kept.caches.lowest else length // _LEAST_EVICTED_PART

@@ -207,7 +207,7 @@ class ResumedSession:
         self._kept, positions = kept, plan_restoring(kept, stages, tokens)
         if any(positions) and self._restores < MOST_RESTORES:
             self._restores += 1
-            seconds = sum(map(_compute_seconds, kept, positions))
+            seconds = sum(map(_compute_seconds, kept, positions, strict=False))
             self.restore = DiskRestore(session, positions, min(max(seconds, LEAST_READ_SECONDS), MOST_READ_SECONDS))
         else:
             self.plan = plan_resuming(kept, stages, tokens, chunk_tokens, images=self.images)

@@ -90,7 +90,7 @@ class AgentConnection:
                     self.send(self._progress.heartbeat())  # also makes the writer thread apply the new interval
                 else:
                     handle(message)
-        except (EOFError, OSError, ProtocolError):  # the agent died, or the peer is not an agent: exit either way
+        except EOFError, OSError, ProtocolError:  # the agent died, or the peer is not an agent: exit either way
             pass
         os._exit(0)
 

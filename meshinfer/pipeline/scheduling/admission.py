@@ -29,6 +29,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from meshinfer.base.sequences import shared_length
 from meshinfer.pipeline.caching.resume import ResumedSession
 from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, choose_snapshots
 from meshinfer.pipeline.connections.channel import Channel, send_record
@@ -40,7 +41,6 @@ from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.pipeline.vision.image_positions import hit_end
 from meshinfer.planning.capacity.kv_pool import Age, KvPool, PoolClaim
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.records import OpenSession, SessionFailed
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import MAX_STARTED, SessionStart, StepControl

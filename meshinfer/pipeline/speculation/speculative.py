@@ -20,22 +20,20 @@ from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 from weakref import WeakSet
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 READ_TOKENS = 16
 """The draft model's smallest prefill chunk."""
@@ -280,7 +278,7 @@ class Drafting(DraftSource):
         if seconds is not None:
             self._idle_seconds = seconds - (step.sent_at - step.issued_at)
 
-    def _guarded(self, work: Callable[[], T], after_error: T) -> T:
+    def _guarded[T](self, work: Callable[[], T], after_error: T) -> T:
         with forgetting_on_error(self._draft):
             return work()
         self._length.pause()

@@ -55,7 +55,7 @@ class ImageEncoding:
         self._stage, self._cache, self._busy = stage, stage.feature_cache, busy
         self._readers: dict[int, _SessionImages] = {}
         """The running sessions that have images, by session number."""
-        self._encoding: tuple[int, Generator[None, None, None]] | None = None
+        self._encoding: tuple[int, Generator[None]] | None = None
         """The session whose image is being encoded, and the generator that runs the rest of that encoding in slices."""
 
     def __bool__(self) -> bool:
@@ -152,7 +152,7 @@ class ImageEncoding:
             if next(self._encoding[1], True):
                 self._end_encoding()
 
-    def _slices(self, encoder: VisionEncoder, reader: _SessionImages) -> Generator[None, None, None]:
+    def _slices(self, encoder: VisionEncoder, reader: _SessionImages) -> Generator[None]:
         image, file = reader.wanted, reader.file
         assert image is not None
         assert file is not None

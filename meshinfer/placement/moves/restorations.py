@@ -143,7 +143,7 @@ class Restorations:
         for variant in fuller_variants(running, context_limit(card), is_in_use=is_in_use):
             try:
                 drafted = await node.with_draft(card, variant.draft)
-            except (UnknownModel, PeerLost, BadInput):  # the draft model that the user named is no longer available
+            except UnknownModel, PeerLost, BadInput:  # the draft model that the user named is no longer available
                 continue
             workload = Workload(variant.context_tokens, variant.concurrency, draft=variant.draft, images=running.vision)
             asked = replace(constraints or Constraints(), kv_cache=variant.kv_cache)

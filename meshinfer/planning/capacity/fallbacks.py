@@ -21,7 +21,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar, get_args
+from typing import get_args
 
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.capacity.pool_sizes import fits_in_order
@@ -44,7 +44,6 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
 
-T = TypeVar("T")
 Search = Callable[[PlanQuery], Preview]
 Permit = Callable[[Constraints], Constraints]
 
@@ -350,7 +349,7 @@ def trimmed(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], ch
     return with_fitting_chunk(card, replace(placement, chunk_tokens=largest), nodes, chunk_tokens)
 
 
-def pool_steps(pools: Sequence[T], usual: int | None, *, evicts: bool) -> list[Sequence[T]]:
+def pool_steps[T](pools: Sequence[T], usual: int | None, *, evicts: bool) -> list[Sequence[T]]:
     """Return the acceptable KV pools for each attempt to place a model, with or without eviction (`evicts`).
 
     `pools` is sorted by decreasing size. Its first `usual` entries (None: all) hold a context of the usual length. Each
@@ -378,5 +377,5 @@ def with_last_resorts(constraints: Constraints) -> Constraints:
     return constraints
 
 
-def _rows(kind: type[T]) -> list[T]:
+def _rows[T](kind: type[T]) -> list[T]:
     return [row for row in FALLBACKS if isinstance(row, kind)]

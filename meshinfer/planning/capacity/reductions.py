@@ -51,11 +51,11 @@ class Merits(NamedTuple):
         return self.experts, self.kv_cache
 
     def has_all_of(self, other: Merits) -> bool:
-        return all(map(ge, self, other))
+        return all(map(ge, self, other, strict=False))
 
     def improves_on(self, old: Merits) -> bool:
         if self.major != old.major:
-            return all(map(ge, self.major, old.major))
+            return all(map(ge, self.major, old.major, strict=False))
         return self != old and self.has_all_of(old)
 
 

@@ -22,7 +22,7 @@ two all-reduces per layer.
 | 10 | replacing a running placement | `worth_moving` |
 
 Results are bit-identical on every IEEE machine. Powers are computed by multiplication, without the platform's libm, and
-sums with `fsum`, which rounds once (the built-in `sum` differs between Python 3.11 and 3.12).
+sums with `fsum`, which rounds once.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ def _corrected(problem: Problem, pipeline: Pipeline) -> Pipeline:
     stage_cost, nodes = cache(problem.stage_cost), [each.nodes[0] for each in stages]
 
     def priced(positions: tuple[int, ...]) -> Cuts:
-        costs, chunks = zip(*map(stage_cost, nodes, positions, positions[1:]), strict=True)
+        costs, chunks = zip(*map(stage_cost, nodes, positions, positions[1:], strict=False), strict=True)
         bottleneck = max(transfer, *chunks)
         return Cuts(hops + sum(costs) + weight * bottleneck, positions, bottleneck)
 

@@ -29,7 +29,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.costs.cost import TOKEN_BYTES, ModelWork, chunks_of, hop_seconds
@@ -106,10 +105,7 @@ class ObjectiveTerms:
         return self.at_bottleneck(chunk, step)
 
 
-NodeKey = TypeVar("NodeKey", int, NodeId)
-
-
-def slowest_link_pair(
+def slowest_link_pair[NodeKey: (int, NodeId)](
     sources: Sequence[NodeKey], targets: Sequence[NodeKey], price: Callable[[NodeKey, NodeKey], int]
 ) -> tuple[NodeKey, NodeKey]:
     """The (source, target) pair of nodes whose link determines the time between two stages.

@@ -392,8 +392,8 @@ class OrderSearch:
                         floor = floors.get(key)
                         if floor is None:
                             floors[key], following[key] = grown, [(grown, longer)]
-                        elif any(map(lt, grown, floor)):
-                            floors[key] = list(map(min, grown, floor))
+                        elif any(map(lt, grown, floor, strict=False)):
+                            floors[key] = list(map(min, grown, floor, strict=False))
                             following[key].append((grown, longer))
             states = following
 
@@ -405,7 +405,9 @@ class OrderSearch:
     @cached_property
     def _cheapest_blocks(self) -> list[int]:
         """For each host, the cost of its cheapest layer block, excluding the model's last block."""
-        return [min(map(sub, host.run[1:-1], host.run), default=_last_block(host)) for host in self._hosts]
+        return [
+            min(map(sub, host.run[1:-1], host.run, strict=False), default=_last_block(host)) for host in self._hosts
+        ]
 
     def _least_rest(self, members: int, least_once: int, least_back: int) -> Row:
         """For each split position, a lower bound on the cost of the remaining layers on nodes outside `members`.

@@ -112,7 +112,7 @@ def least_ends(hosts: Sequence[StageHost], cap: int = IMPOSSIBLE) -> list[int]:
 
 def joined(row: Row, rest: Row) -> int:
     """Minimum total cost over all split positions, of the earlier stages (`row`) plus the last stage (`rest`)."""
-    return min(map(add, row, rest))
+    return min(map(add, row, rest, strict=False))
 
 
 def alone(host: StageHost, cap: int = IMPOSSIBLE) -> int:

@@ -88,7 +88,7 @@ class StageHost:
     @property
     def most_blocks(self) -> int:
         """Maximum number of layer blocks that this node or tensor group can hold. 0 if none fits."""
-        return max(map(sub, self.latest, range(len(self.latest))))
+        return max(map(sub, self.latest, range(len(self.latest)), strict=False))
 
     def allows(self, start: int, end: int) -> bool:
         return self.soonest[start] <= end <= self.latest[start]

@@ -46,7 +46,7 @@ def reserved_bytes(bus_id: str, root: Path = Path("/")) -> int:
         return max(0, host.installed_memory_bytes() - psutil.virtual_memory().total)
     try:
         return int((root / "sys/bus/pci/devices" / bus_id / "mem_info_vram_total").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -70,7 +70,7 @@ def swap_used_bytes() -> int:
     """The swap space in use, or 0 if unknown: Windows reports it by a performance counter, which may be disabled."""
     try:
         return psutil.swap_memory().used
-    except (OSError, RuntimeError):
+    except OSError, RuntimeError:
         return 0
 
 
@@ -156,14 +156,14 @@ def _read(group: Path, limits: tuple[str, ...], usage: str, pages: tuple[str, st
         # active pages (files read twice, such as a model's), but not mapped pages, which are running code.
         inactive, active, mapped = (int(stat.get(name, 0)) for name in pages)
         return _ControlGroup(allowed, used - inactive - max(0, active - mapped))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # this container does not see the group
 
 
 def _number(path: Path) -> int | None:
     try:
         return int(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None  # "max", or there is no such file
 
 
@@ -204,7 +204,7 @@ def _usage(pid: int, word: int) -> int:
     words = (ctypes.c_uint64 * _RUSAGE_WORDS)()
     try:
         failed = ctypes.CDLL(None).proc_pid_rusage(pid, _RUSAGE_INFO_V4, words)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return 0
     return 0 if failed else words[word]
 

@@ -83,7 +83,7 @@ def battery() -> Battery | None:
     """The battery's present state; None if there is none or its driver reports nonsense."""
     try:
         seen = psutil.sensors_battery() if hasattr(psutil, "sensors_battery") else None
-    except (OSError, ValueError):  # some drivers report only a part of the values
+    except OSError, ValueError:  # some drivers report only a part of the values
         return None
     if seen is None or not math.isfinite(seen.percent) or seen.percent == _UNKNOWN_PERCENT:
         return None

@@ -78,7 +78,7 @@ class KitContents:
     lacks: tuple[tuple[str, str], ...] = ()
     """Pairs of a system and a warning, which names what that system lacks and the remedy."""
     repacked_for: str = ""
-    """If the wheels are one laptop's installed packages: the minor version of Python that they need, such as `3.11`."""
+    """If the wheels are one laptop's installed packages: the minor version of Python that they need, such as `3.15`."""
 
     @property
     def systems(self) -> list[str]:

@@ -310,7 +310,7 @@ def _only_installer(environment: Path) -> Generator[None]:
                 importlib.import_module("msvcrt").locking(lock.fileno(), 2, 1)  # LK_NBLCK
             else:
                 os.lockf(lock.fileno(), os.F_TLOCK, 0)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             raise Refused("another installation of meshinfer is running", do="wait for its end") from None
         yield
 

@@ -141,7 +141,7 @@ def port_obstacle(port: int) -> Obstacle | None:
     try:
         listeners = (each for each in psutil.net_connections("tcp") if each.status == psutil.CONN_LISTEN)
         holders = [psutil.Process(each.pid).name() for each in listeners if each.laddr and each.laddr[1] == port]
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None
     return explain_taken_port(port, holders[0] if holders else "")
 

@@ -95,7 +95,7 @@ def _hyper_v_firewall() -> Mapping[str, Any] | None:
     try:
         done = run_tool(["powershell.exe", "-NoProfile", "-NonInteractive", "-Command", _QUERY], POWERSHELL_SECONDS)
         state = json.loads(done.stdout)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return state if isinstance(state, dict) and {"enabled", "inbound", "rules"} <= state.keys() else None
 

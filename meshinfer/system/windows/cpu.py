@@ -53,7 +53,7 @@ def cpu_flags() -> frozenset[str]:
     """
     try:
         features: dict[str, bool] = importlib.import_module("numpy._core._multiarray_umath").__cpu_features__
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return frozenset()
     # Older versions of numpy omit these flags. AVX2 implies the first three, and SSE4.2 implies CX16.
     has_avx2 = features.get("AVX2", False)

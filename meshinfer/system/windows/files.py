@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from ctypes import wintypes
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from meshinfer.base.backoff import Backoff
 
@@ -57,8 +57,6 @@ _LOCKED_BYTE = 2**62
 _MOST_AT_ONCE = 2**24
 """The maximum bytes per read or write. Network disks refuse much larger transfers."""
 _TICKS_BEFORE_1970 = 116_444_736_000_000_000
-
-_T = TypeVar("_T")
 
 
 class _Overlapped(ctypes.Structure):
@@ -283,7 +281,7 @@ def _despite_read_only(change: Callable[[Path], object], path: Path) -> None:
         change(path)
 
 
-def _retried(action: Callable[[], _T], *, may_hide: bool = False) -> _T:
+def _retried[T](action: Callable[[], T], *, may_hide: bool = False) -> T:
     """Retry `action` while its file is in use. With `may_hide`, also retry the ambiguous errors in `_MAYBE_IN_USE`."""
     deadline, pauses = time.monotonic() + HELD_SECONDS, Backoff(0.001, 0.1).delays()
     while True:

@@ -108,7 +108,7 @@ class Installation:
         try:
             asked = subprocess.run(self._step("state"), capture_output=True, check=False)
             is_busy, variables = json.loads(asked.stdout)
-        except (OSError, ValueError):  # nothing is installed yet
+        except OSError, ValueError:  # nothing is installed yet
             return False, {}
         return is_busy, variables
 

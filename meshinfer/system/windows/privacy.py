@@ -117,7 +117,7 @@ def has_acls(directory: Path) -> bool:
     try:
         volume = win32file.GetVolumePathName(str(directory.resolve()))
         return bool(win32api.GetVolumeInformation(volume)[3] & _FILE_PERSISTENT_ACLS)
-    except (pywintypes.error, OSError):
+    except pywintypes.error, OSError:
         return True
 
 

@@ -215,7 +215,7 @@ def receive(end: socket.socket, count: int) -> bytes:
     """Call `recv`, treating a reset as the end of the stream: Windows resets the connections of an exiting process."""
     try:
         return end.recv(count)
-    except (ConnectionResetError, ConnectionAbortedError):
+    except ConnectionResetError, ConnectionAbortedError:
         return b""
 
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from os.path import commonprefix
 
 from meshinfer.base.errors import BadInput
+from meshinfer.base.sequences import shared_length
 from meshinfer.text.templates.chat_template import Template
 from meshinfer.text.tool_calls.formats import CallFormat, json_list
 from meshinfer.text.tool_calls.rendering import PROBE_TOOL
@@ -36,8 +36,8 @@ def learned_format(template: Template) -> CallFormat | None:
         return None
     head, _, tail = said.partition("probe_0")
     before, after = called[: found.start()], called[found.end() :]
-    before = before.removeprefix(commonprefix([before, head])).lstrip()  # noqa: RUF071 - no paths
-    after = after.removesuffix(commonprefix([after[::-1], tail[::-1]])[::-1]).rstrip()  # noqa: RUF071
+    before = before[shared_length(before, head) :].lstrip()
+    after = after[: len(after) - shared_length(after[::-1], tail[::-1])].rstrip()
     start, end = before.rstrip().removesuffix("[").rstrip(), after.strip().removeprefix("]").lstrip()
     form = json_list(start, end, found[1], found[2])
     if not start:

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import lru_cache, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal
 
 from meshinfer.base.errors import BadInput
 from meshinfer.system.processes import MAX_STACK_BYTES
@@ -24,8 +24,6 @@ from meshinfer.text.tokens.encoding import without_lone_surrogates
 if TYPE_CHECKING:
     from llguidance import LLMatcher, LLParserLimits
 
-
-T = TypeVar("T")
 
 GrammarKind = Literal["json_object", "json_schema", "regex", "lark"]
 
@@ -53,7 +51,6 @@ _CACHED_SOURCES = {4096: 4096, MAX_SOURCE_CHARS: 128}
 Each tier holds at most 16 million characters. A request has up to 1,024 tool schemas. If they do not all fit in the
 cache, every turn recompiles all of them.
 """
-_More = ParamSpec("_More")
 JSON_OPTIONS: Mapping[str, Any] = {
     # Without a limit, small models write whitespace between JSON elements until they run out of tokens.
     "whitespace_pattern": r"[ ]|\n([ ]{0,20}|\t{0,10})",
@@ -101,16 +98,16 @@ def _lock_of(_source: str) -> threading.Lock:
     return threading.Lock()
 
 
-def cached_by_source(
-    function: Callable[Concatenate[str, _More], T],
-) -> Callable[Concatenate[str, _More], T]:
+def cached_by_source[**More, T](
+    function: Callable[Concatenate[str, More], T],
+) -> Callable[Concatenate[str, More], T]:
     """Wrap `function` in an LRU cache whose memory stays bounded, however long its first argument is."""
     caches: dict[int, Callable[..., T]] = {
         chars: lru_cache(maxsize=count)(function) for chars, count in _CACHED_SOURCES.items()
     }
 
     @wraps(function)
-    def cached(source: str, *more: _More.args, **named: _More.kwargs) -> T:
+    def cached(source: str, *more: More.args, **named: More.kwargs) -> T:
         call = next((cache for chars, cache in caches.items() if len(source) <= chars), function)
         return call(source, *more, **named)
 
@@ -178,7 +175,7 @@ def _reason(error: str) -> str:
     return " ".join(line for line in lines if line.strip("^") and not re.match(r"\d+ \|", line))[:500]
 
 
-def with_deep_stack(work: Callable[[], T]) -> T:
+def with_deep_stack[T](work: Callable[[], T]) -> T:
     """Run `work` on a thread with a large stack. Returns its result, or raises its error."""
     result = Future[T]()
 

@@ -192,5 +192,5 @@ def follow_grammars(connection: MessageSocket, directory: Path, vocabulary_size:
             if isinstance(order, Follow):
                 with suppress(OSError):  # a failure, as on a full disk, only delays the next grammar process's start
                     (directory / FORMATS_USED).touch()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         log.debug("the runner is gone")

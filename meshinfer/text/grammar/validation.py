@@ -48,7 +48,7 @@ def violation(source: str, text: str) -> str:
     try:
         given = json.dumps([source, text]).encode()
         return json.loads(run_bounded(module_command(__name__), given, _CHECK_SECONDS, _CHECK_BYTES))
-    except (OSError, ValueError, MeshinferError):
+    except OSError, ValueError, MeshinferError:
         return f"it could not be checked within {_CHECK_SECONDS:.0f} s and {format_bytes(_CHECK_BYTES)}"
 
 
@@ -91,7 +91,7 @@ def _violation(source: str, text: str) -> str:
             validator.validate(value)
     except ValidationError as error:
         return f"at /{'/'.join(map(str, error.instance_path))}, {error.message}"[:300]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "it cannot be read as JSON"
     return ""
 

@@ -20,7 +20,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property, lru_cache, partial
-from os.path import commonprefix
 from typing import Any, Protocol
 
 import jinja2
@@ -32,6 +31,7 @@ from jinja2.utils import Namespace
 from jinja2.visitor import NodeTransformer
 
 from meshinfer.base.errors import BadInput, CorruptModel
+from meshinfer.base.sequences import shared_length
 from meshinfer.text.templates.search_loops import SEARCH_FILTERS, SEARCHES, SearchLoops
 
 WINDOW_CHARS = 128 * 1024
@@ -78,7 +78,7 @@ def _pattern(words: list[str]) -> str:
     has_end = groups.pop("", None) is not None
     choices: list[str] = []
     for group in groups.values():
-        common = commonprefix(group)  # noqa: RUF071 - words, not paths
+        common = group[0][: shared_length(min(group), max(group))]
         choices.append(re.escape(common) + _pattern([word[len(common) :] for word in group]))
     return f"(?:{'|'.join(choices)}){'?' if has_end else ''}" if choices else ""
 

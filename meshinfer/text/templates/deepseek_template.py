@@ -15,7 +15,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from string import Template
 
-from meshinfer.base.threads import parse_python
 from meshinfer.models.formats.extras import VLM, installed_extras
 
 DEEPSEEK_TYPES = ("deepseek_v4", "deepseek_v41", "deepseek4", "deepseek41")
@@ -107,7 +106,7 @@ def _tool_instructions() -> str:
     path = Path(package.origin).parent / "models" / "deepseek_v4" / "encoding_dsv4.py"
     (text,) = (
         ast.literal_eval(node.value)
-        for node in parse_python(path.read_text(encoding="utf-8")).body
+        for node in ast.parse(path.read_text(encoding="utf-8")).body
         if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "TOOLS_TEMPLATE"
     )
     markers = {"dsml_token": "｜DSML｜", "thinking_start_token": "<think>", "thinking_end_token": "</think>"}

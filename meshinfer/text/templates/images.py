@@ -19,10 +19,10 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from os.path import commonprefix
 from typing import Any
 
 from meshinfer.base.errors import BadInput
+from meshinfer.base.sequences import shared_length
 from meshinfer.text.templates.chat_template import Template
 
 
@@ -75,7 +75,7 @@ class ImageTemplate:
             return next((marker for marker in reversed(re.findall("<[^<>]+>", shown)) if marker not in plain), "")
         # End the common prefix at the last text. A template may move the image after the texts, and the image's marker
         # may share its first characters with the marker that otherwise follows.
-        start = min(len(commonprefix([plain, shown])), plain.index("probe_z") + len("probe_z"))  # noqa: RUF071 - no paths
+        start = min(shared_length(plain, shown), plain.index("probe_z") + len("probe_z"))
         return shown[start:].removesuffix(plain[start:]).strip() if shown.endswith(plain[start:]) else ""
 
     def render(

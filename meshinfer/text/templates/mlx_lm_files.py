@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Protocol, cast
 
 from meshinfer.base.errors import BadInput, CorruptModel
-from meshinfer.base.threads import parse_python
 from meshinfer.text.templates.conversation import with_json_arguments
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
@@ -102,7 +101,7 @@ def tokenizer_defaults(model_type: str) -> Mapping[str, Any]:
     text = path.read_text(encoding="utf-8")
     if "TOKENIZER_DEFAULTS" not in text:
         return {}
-    for statement in parse_python(text).body:
+    for statement in ast.parse(text).body:
         if isinstance(statement, ast.Assign) and any(
             isinstance(target, ast.Name) and target.id == "TOKENIZER_DEFAULTS" for target in statement.targets
         ):
@@ -131,7 +130,7 @@ def _recognisers() -> Mapping[str, Callable[[TokenizerFacts], Any]]:
     """The marker detection functions of mlx-lm's `tokenizer_utils.py`, loaded without importing transformers."""
     path = source_path("", "tokenizer_utils")
     assert path is not None, "mlx-lm is installed, and its version is pinned"
-    tree = parse_python(path.read_text(encoding="utf-8"))
+    tree = ast.parse(path.read_text(encoding="utf-8"))
     names = ("_is_xtml_vocab", "_infer_thinking", "_infer_structural_markers", "_infer_tool_parser")
     tree.body = [part for part in tree.body if isinstance(part, ast.FunctionDef) and part.name in names]
     found: dict[str, Any] = {}

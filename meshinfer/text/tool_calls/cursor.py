@@ -10,10 +10,8 @@ import io
 import re
 from collections.abc import Callable, Generator
 from functools import lru_cache
-from typing import TypeVar
 
-T = TypeVar("T")
-Scan = Generator[None, None, T]
+type Scan[T] = Generator[None, None, T]
 Write = Callable[[str], object]
 
 _WINDOW_CHARS = 256
@@ -103,7 +101,7 @@ class TextCursor:
         if not (yield from self.markup(text)):
             raise Malformed
 
-    def ahead(self, reading: Scan[T]) -> Scan[T]:
+    def ahead[T](self, reading: Scan[T]) -> Scan[T]:
         """Look ahead: run the parser `reading`, restore the position, and return the parser's result."""
         start = self.position
         result = yield from reading

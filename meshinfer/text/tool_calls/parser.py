@@ -423,7 +423,7 @@ class CallScanner:
         cursor.position += len(has_end)
         try:
             calls = pythonic_calls("".join(parts), None, is_cut_off=not has_end and not cursor.is_complete)
-        except (ValueError, RecursionError, MemoryError):  # Python's parser raises the last two for deep nesting
+        except ValueError, RecursionError, MemoryError:  # Python's parser raises the last two for deep nesting
             raise Malformed from None
         if not calls or any(arguments_text(call["arguments"]) is None for call in calls):
             raise Malformed
@@ -438,7 +438,7 @@ def arguments_text(arguments: Any) -> str | None:
     if isinstance(arguments, str):  # some models write JSON inside JSON
         try:
             arguments = json.loads(arguments) if arguments.strip() else {}
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
     if arguments is None:
         arguments = {}
@@ -446,7 +446,7 @@ def arguments_text(arguments: Any) -> str | None:
         return None
     try:
         return without_lone_surrogates(json.dumps(arguments, ensure_ascii=False, allow_nan=False))
-    except (TypeError, ValueError):  # a Python literal that JSON lacks, such as `[...]`
+    except TypeError, ValueError:  # a Python literal that JSON lacks, such as `[...]`
         return None
 
 

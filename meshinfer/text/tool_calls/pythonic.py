@@ -14,8 +14,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from meshinfer.base.threads import parse_python
-
 _CALL = re.compile(r"\s*([\w.:/-]+)\(\s*")
 _KEY = re.compile(r"([\w.$@-]+)\s*=\s*")
 _NEXT_CALL = r"\)\s*(?:,\s*(?=[\w.:/-]+\()|,?\s*\Z)"
@@ -68,7 +66,7 @@ def _value(text: str, start: int) -> tuple[Any, int]:
     for end in tried:
         try:
             return _literal(text[start : end.start()].rstrip(), is_text), end.end()
-        except (ValueError, SyntaxError, TypeError):
+        except ValueError, SyntaxError, TypeError:
             continue
     if not tried:
         raise ValueError("a value without an end")
@@ -89,7 +87,7 @@ def _literal(source: str, is_text: bool) -> Any:
     except ValueError:
         pass
     with warnings.catch_warnings(action="ignore"):  # Python warns about unknown escape sequences.
-        tree = parse_python(source, mode="eval")
+        tree = ast.parse(source, mode="eval")
     value = ast.literal_eval(_JsonNames().visit(tree))
     if is_text and not isinstance(value, str):
         raise ValueError("a string with quotes in it")

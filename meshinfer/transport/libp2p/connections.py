@@ -214,7 +214,7 @@ class Admission(TransportUpgrader):
         try:
             await secure.write(_OWN_HELLO.pack(self._start, self._listening_port()))
             start, port = _OWN_HELLO.unpack(await read_exactly(secure, _OWN_HELLO.size))
-        except (IOException, EOFError):
+        except IOException, EOFError:
             return itself  # The other end disconnected before sending its random number.
         if start == self._start:
             return itself

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import ollama
 import pytest
@@ -15,11 +15,10 @@ from meshinfer.base.polling import wait_until
 from tests.api.api_server import MODEL, Server, running
 from tests.tools.backend import FakeBackend, Script
 
-T = TypeVar("T")
 HELLO = [{"role": "user", "content": "hello"}]
 
 
-async def ask(server: Server, call: Callable[[ollama.Client], T]) -> T:
+async def ask[T](server: Server, call: Callable[[ollama.Client], T]) -> T:
     """Run `call` with a real client in a thread, and return its result."""
 
     def run() -> T:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, get_args, get_type_hints
 
 import ollama
 import pytest
@@ -12,7 +12,7 @@ from anthropic.types.beta import message_create_params
 from ollama._types import ChatRequest, GenerateRequest
 from openai.types.chat import completion_create_params
 from openai.types.responses import response_create_params
-from typing_extensions import get_type_hints, is_typeddict
+from typing_extensions import is_typeddict
 
 from meshinfer.api.anthropic.request import parse_messages, to_input
 from meshinfer.api.ollama.request import ChatBody, GenerateBody, Options

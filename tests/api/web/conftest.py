@@ -11,7 +11,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import trio
@@ -26,7 +26,6 @@ from tests.tools.backend import FakeBackend
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PROGRAMS = (
     "chromium-headless-shell",  # Playwright's own default; it needs a quarter less CPU time than the whole browser
@@ -111,7 +110,7 @@ class Node:
             self.run(self._scope.cancel)
             self._thread.join()
 
-    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call `function` in the node's thread. Events of trio have to be set there."""
         return trio.from_thread.run_sync(function, *arguments, trio_token=self.token)
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from meshinfer.base.sequences import shared_length
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.text.model import TextModel
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, local_mesh
 from tests.engine.mlx.every_model import write_weights

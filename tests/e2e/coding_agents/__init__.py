@@ -20,7 +20,6 @@ from filelock import FileLock
 
 from meshinfer.api.app import listen, make_app, serve
 from meshinfer.config import Settings
-from tests.tools.real_agents.proxied_connections import NEW_NETWORK, check, libc
 from tests.tools.scripted_model import ScriptedModel
 
 ELSEWHERE = "http://127.0.0.1:8080"
@@ -124,5 +123,5 @@ async def _copy(descriptor: int, write: Callable[[bytes], object]) -> None:
 
 
 def _leave_network() -> None:
-    check(libc().unshare(NEW_NETWORK))
+    os.unshare(os.CLONE_NEWNET)
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import os
+import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -237,8 +238,9 @@ class DeviceLog:
         monkeypatch.setattr(mx, "async_eval", async_eval)
         monkeypatch.setattr(Stage, "__call__", call)
         monkeypatch.setattr(buffers, "memoryview", self._reading(memoryview), raising=False)
-        for owner, name in ((mx, "eval"), (mx.array, "tolist"), (mx.array, "item"), (np, "asarray")):
+        for owner, name in ((mx, "eval"), (np, "asarray")):
             monkeypatch.setattr(owner, name, self._reading(getattr(owner, name)))
+        monkeypatch.setattr(_ArrayReads(), "listener", self._reading(lambda _: None))
 
     def _queue(self, arrays: list[mx.array]) -> None:
         if arrays:
@@ -256,6 +258,25 @@ class DeviceLog:
             return read(*arguments)
 
         return reading
+
+
+class _ArrayReads:
+    """Reports calls of an array's `tolist` and `item`. They cannot be replaced, because the type is immutable in Python 3.15."""
+
+    _TOOL = 3  # an id of `sys.monitoring` that Python reserves for no kind of tool
+
+    def _listen(self, listener: Callable[[mx.array], None] | None) -> None:
+        def called(_code: object, _offset: int, function: object, array: Any) -> None:
+            if listener and (function is mx.array.tolist or function is mx.array.item):
+                listener(array)
+
+        sys.monitoring.free_tool_id(self._TOOL)
+        if listener:
+            sys.monitoring.use_tool_id(self._TOOL, "reads of arrays")
+            sys.monitoring.register_callback(self._TOOL, sys.monitoring.events.CALL, called)
+            sys.monitoring.set_events(self._TOOL, sys.monitoring.events.CALL)
+
+    listener = property(lambda _: None, _listen)
 
 
 def _is_lazy(array: mx.array) -> bool:

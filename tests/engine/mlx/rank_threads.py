@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import mlx.core as mx
 
@@ -14,7 +14,6 @@ from meshinfer.engine.mlx.distributed.tensor_group import Exchange
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 
 PATIENCE = 60.0
-Result = TypeVar("Result")
 _loading = threading.Lock()
 
 
@@ -42,7 +41,7 @@ class Meeting:
         self._barrier.abort()
 
 
-def on_all_ranks(ranks: int, work: Callable[[int, Meeting], Result]) -> list[Result]:
+def on_all_ranks[Result](ranks: int, work: Callable[[int, Meeting], Result]) -> list[Result]:
     """Run `work` as each rank, on a thread of its own: MLX's lazy arrays belong to the thread that made them."""
     meeting = Meeting(ranks)
 

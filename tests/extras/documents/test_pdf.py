@@ -70,7 +70,7 @@ PAGES = {
     "invoice": "<div style='display: flex; justify-content: space-between'><p>Bill to<br>Anna<p>Ship to<br>Ben</div>"
     "<table width=100% border=1><tr><th>Item<th>Hours<th>Price<tr><td>Repair<br>On site<td>2<td>80.00"
     "<tr><td>Travel<td>1<td><s>99.00</s> 79.00</table>",
-    "side by side": f"<div style='display: flex; gap: 20px'>{''.join(map(html_table, SIDES, ['cellpadding=6', 'cellpadding=9']))}</div>",
+    "side by side": f"<div style='display: flex; gap: 20px'>{''.join(map(html_table, SIDES, ['cellpadding=6', 'cellpadding=9'], strict=False))}</div>",
     "chart": PARAGRAPHS[0] + "<svg width=500 height=200><rect x=20 y=20 width=90 height=160 /></svg>",
     "powers": "<p>It has 10<sup>6</sup> parts of H<sub>2</sub>O on the 1<sup>st</sup>.</p>",
     "struck powers": "<p>It had <s>10<sup>6</sup></s> parts of <s>H<sub>2</sub>O</s> on the <s>1<sup>st</sup></s>.</p>",

@@ -21,7 +21,7 @@ _MARKERS = {
     "macos": {"sys_platform": "darwin", "platform_system": "Darwin", "platform_machine": "arm64"},
     "linux-arm": {"sys_platform": "linux", "platform_system": "Linux", "platform_machine": "aarch64"},
 }
-_PYTHON = {"os_name": "posix", "python_version": "3.13", "python_full_version": "3.13.0"}
+_PYTHON = {"os_name": "posix", "python_version": "3.14", "python_full_version": "3.14.0"}
 _ELF_AARCH64, _MACHO_ARM64 = 183, 0x0100000C
 _LOAD_DYLIB = 0xC
 _OF_LINUX = re.compile(r"(ld-linux-aarch64|lib(c|dl|m|pthread|rt|util|gcc_s|stdc\+\+|z))\.so[\d.]*")
@@ -41,7 +41,7 @@ def check_system(kit: Path, system: str) -> None:
         is_foreign_kernel = _KERNELS.fullmatch(name) and (system == "macos" or "/armv8" not in name)
         if re.search(r"\.(so[\d.]*|dylib)$|^bin/python3\.13$", name) and content and not is_foreign_kernel:
             needed |= (_macho_libraries if system == "macos" else _elf_libraries)(name, content)
-    assert {"bin/python3", "lib/python3.13/venv/__init__.py"} <= names
+    assert {"bin/python3", "lib/python3.14/venv/__init__.py"} <= names
     assert {"libsqlite3.dylib" if system == "macos" else "libsqlite3.so.0"} <= names
     assert system == "macos" or "libgomp.so.1" in names  # for llama.cpp
     assert len(needed) > 10

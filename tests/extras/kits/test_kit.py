@@ -348,7 +348,7 @@ def test_kernels_come_from_a_wheel_of_the_same_sources_or_their_lack_is_explaine
 
 def test_each_system_gets_the_wheels_of_its_oldest_release():
     kinds = ("manylinux_2_28_x86_64", "manylinux_2_39_x86_64", "musllinux_1_2_x86_64", "win_amd64")
-    names = [f"a-1-cp313-cp313-{each}.whl" for each in (*kinds, *(f"macosx_{n}_0_arm64" for n in (11, 15, 26)))]
+    names = [f"a-1-cp314-cp314-{each}.whl" for each in (*kinds, *(f"macosx_{n}_0_arm64" for n in (11, 15, 26)))]
     assert [each.best_wheels(names) for each in (LINUX, WINDOWS, MACOS)] == [[names[0]], [names[3]], [names[4]]]
     assert MACOS.best_wheels(names, for_each_release=True) == names[4:]
 

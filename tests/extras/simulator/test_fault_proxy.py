@@ -163,8 +163,8 @@ async def test_when_one_side_disconnects_the_other_is_disconnected() -> None:
     async with proxied_connection() as here:
         await here.far.aclose()
         assert await here.near.receive_some() == b""
-        with pytest.raises(trio.BrokenResourceError):
-            await here.near.send_all(bytes(4 * PIECES_UNDER_WAY * PIECE_BYTES))
+        with pytest.raises(trio.BrokenResourceError):  # 64 MiB exceed every socket buffer
+            await here.near.send_all(bytes(64 * PIECES_UNDER_WAY * PIECE_BYTES))
 
 
 @pytest.mark.posix("the proxy relies on the resets and socket buffers of Unix")

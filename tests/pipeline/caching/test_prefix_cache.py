@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from mlx_lm.utils import load_tokenizer
 
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.mlx.loading.loader import load_seat
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.records import OpenSession, Sampling
 from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY

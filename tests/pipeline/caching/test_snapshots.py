@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.prefix_cache.blocks import shared_length
+from meshinfer.base.sequences import shared_length
 from meshinfer.wire.records import PromptOutline, Sampling
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted

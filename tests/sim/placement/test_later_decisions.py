@@ -12,7 +12,7 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import pytest
@@ -34,7 +34,6 @@ from meshinfer.wire.messages import Place
 from meshinfer.wire.model_records import CLIENT_KEY, OWN, ModelRecord
 from tests import slow_except
 
-T = TypeVar("T")
 A, B = ModelId("a"), ModelId("b")
 MODELS = [model_card((8 * MIB,) * 4, model_id=name, digest=f"{index:02x}" * 24) for index, name in enumerate((A, B))]
 HOUR = 3600.0
@@ -108,7 +107,7 @@ class Room:
         return {each.model_id: each.context_tokens for card in cards for each in card.placements}
 
 
-def play(
+def play[T](
     scenario: Callable[[Room], Awaitable[T]],
     memory_mib: tuple[int, ...],
     ahead_seconds: tuple[float, ...] = (),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import pytest
 import trio
@@ -20,11 +19,10 @@ from tests.tools.timed_mesh import DENSE, HOME_WIFI, HYBRID, SLOW_WIFI, SimLapto
 
 pytestmark = pytest.mark.ci
 
-T = TypeVar("T")
 ONE, EQUAL, PAIR = (SimLaptop(),), (SimLaptop(), SimLaptop()), (SimLaptop(), SimLaptop(0.8))
 
 
-def play(mesh: TimedMesh, scenario: Callable[[TimedMesh], Awaitable[T]]) -> T:
+def play[T](mesh: TimedMesh, scenario: Callable[[TimedMesh], Awaitable[T]]) -> T:
     results: list[T] = []
 
     async def main() -> None:

@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from os.path import commonprefix
 from typing import Any
 
 import pytest
@@ -22,6 +21,7 @@ from meshinfer.api.parameters.thinking_budget import budget_of
 from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
+from meshinfer.base.sequences import shared_length
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.response import answer_grammar
@@ -143,7 +143,7 @@ class Family:
         with suppress(BadInput):
             whole = self.template.render([*START, message], tools=TOOLS[:1], template_arguments=variables)
         words = [re.findall(r"(?s)<[^<>]*>|.", text.rpartition(START[-1]["content"])[2]) for text in (head, whole)]
-        text = "".join(words[1][len(commonprefix(words)) :])  # noqa: RUF071 - no paths
+        text = "".join(words[1][shared_length(*words) :])
         for stop_id in self.model.stop_token_ids:
             text = text.partition(self.model.special_name(stop_id))[0]
         # Inkling's message for an empty content, and ends of turns that also occur inside one.

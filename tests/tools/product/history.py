@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import trio
 
@@ -33,8 +33,6 @@ Topic = Literal[
 """The promises. `promises.py` states each."""
 RECOVERY_SECONDS = 25.0
 """How long after a fault or a command its effects may last: detection, reconnection and a reload."""
-
-_Item = TypeVar("_Item")
 
 
 @dataclass(eq=False, slots=True)
@@ -192,7 +190,7 @@ class RunHistory:
             yield None
 
 
-def one_of(rng: random.Random, items: list[_Item]) -> _Item | None:
+def one_of[Item](rng: random.Random, items: list[Item]) -> Item | None:
     return rng.choice(items) if items else None
 
 

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from itertools import cycle
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import httpx
 import psutil
@@ -58,14 +58,12 @@ LOG_TIME = "%Y-%m-%d %H:%M:%S,%f"
 HTTP = httpx.Client(timeout=HTTP_SECONDS, trust_env=False)
 """Shared, so that connections are reused: the tests count an agent's open files, and each new connection would be one."""
 
-M = TypeVar("M", bound=OneMachine)
-
 
 class AgentGroupError(Exception):
     """The agents could not be brought into the state that a test needs."""
 
 
-class AgentGroup(Generic[M]):
+class AgentGroup[M: OneMachine]:
     """Several real agents, identified by name."""
 
     def __init__(self, machines: M, model_store: Path, memory_bytes: int = MEMORY_BYTES) -> None:
@@ -289,7 +287,7 @@ class AgentGroup(Generic[M]):
 
 
 @contextmanager
-def agent_group(
+def agent_group[M: OneMachine](
     make_machines: Callable[[Path], M], model_store: Path, count: int, memory_bytes: int = MEMORY_BYTES
 ) -> Generator[AgentGroup[M]]:
     """Run `count` agents that see each other, each with `memory_bytes`. Their files are deleted unless something fails."""
@@ -325,7 +323,7 @@ def _dated(name: str, text: str) -> Generator[tuple[float, str]]:
 def get(agent: RunningAgent, path: str, **query: Any) -> Any:
     try:
         answer = HTTP.get(agent.url + path, params=query)
-    except (httpx.RemoteProtocolError, httpx.ReadError):  # the idle connection was closed just before it was reused
+    except httpx.RemoteProtocolError, httpx.ReadError:  # the idle connection was closed just before it was reused
         answer = HTTP.get(agent.url + path, params=query)
     answer.raise_for_status()
     return answer.json()

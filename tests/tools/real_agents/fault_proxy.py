@@ -165,7 +165,7 @@ class FaultProxy:
                 with send, trio.CancelScope() as reading:
                     connection.readers[direction] = reading
                     await self._read(direction, source, send)
-        except* (trio.BrokenResourceError, trio.ClosedResourceError):
+        except* trio.BrokenResourceError, trio.ClosedResourceError:
             connection.scope.cancel()  # when one side has disconnected, disconnect the other
 
     async def _read(

@@ -19,12 +19,9 @@ from typing import Self
 
 from tests.tools.real_agents.machines import OneMachine, needs_root
 from tests.tools.real_agents.proxied_connections import (
-    NEW_NETWORK,
     Pair,
     ProxiedConnection,
     ProxiedConnections,
-    check,
-    libc,
 )
 
 FIRST_PORT = 7000
@@ -47,8 +44,8 @@ class FaultyConnections(OneMachine):
         with ExitStack() as made:  # undone if the next step fails
             here = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
             made.callback(os.close, here)
-            check(libc().unshare(NEW_NETWORK))
-            made.callback(lambda: check(libc().setns(here, NEW_NETWORK)))
+            os.unshare(os.CLONE_NEWNET)
+            made.callback(os.setns, here, os.CLONE_NEWNET)
             subprocess.run(["ip", "link", "set", "lo", "up"], check=True, capture_output=True)
             pairs = itertools.permutations(range(self.AGENTS), 2)
             lines = {(near, far): ProxiedConnection(("127.0.0.1", FIRST_PORT + far)) for near, far in pairs}

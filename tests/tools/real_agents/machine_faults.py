@@ -55,7 +55,7 @@ def refuse_memory(pid: int) -> None:
     if limit is None:
         raise NotHereError("only Linux can limit other processes")
     process = psutil.Process(pid)
-    process.rlimit(limit, (process.memory_info().vms, psutil.RLIM_INFINITY))
+    process.rlimit(limit, (process.memory_info().vms, process.rlimit(limit)[1]))
 
 
 def hang(pid: int) -> Callable[[], None]:

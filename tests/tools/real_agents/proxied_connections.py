@@ -10,7 +10,6 @@ determine where the proxies listen and how connections are routed to them.
 
 from __future__ import annotations
 
-import ctypes
 import os
 import random
 import threading
@@ -24,8 +23,6 @@ import trio.from_thread
 
 from tests.tools.real_agents.fault_proxy import DIRECTIONS, FaultProxy, Faults
 
-NEW_NETWORK = 0x40000000
-"""CLONE_NEWNET, which the standard library has since Python 3.12."""
 PROXY_SECONDS = 10.0
 
 Pair = tuple[int, int]
@@ -113,19 +110,9 @@ def enter_network(network: Path) -> None:
     """Move the calling thread, and everything that it starts, to this network namespace."""
     opened = os.open(network, os.O_RDONLY)
     try:
-        check(libc().setns(opened, NEW_NETWORK))
+        os.setns(opened, os.CLONE_NEWNET)
     finally:
         os.close(opened)
-
-
-def libc() -> ctypes.CDLL:
-    return ctypes.CDLL(None, use_errno=True)
-
-
-def check(result: int) -> None:
-    """Raises OSError if a call of the C library failed."""
-    if result:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _call(token: trio.lowlevel.TrioToken, what: Callable[[], None]) -> None:

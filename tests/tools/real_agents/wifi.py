@@ -27,13 +27,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, Self, TypeVar
+from typing import Literal, Self
 
 from meshinfer.mesh.links.filler import DISCARD_PORT
 from tests.tools.real_agents.machines import OneMachine, needs_root
 from tests.tools.real_agents.proxied_connections import enter_network
-
-T = TypeVar("T")
 
 _NAMESPACES = Path("/run/netns")
 _TUN = Path("/dev/net/tun")
@@ -196,7 +194,7 @@ class WifiLaptops(OneMachine):
         """Run a command on a laptop, and return its standard output."""
         return subprocess.run([*self.prefix(name), *command], check=True, stdout=subprocess.PIPE, text=True).stdout
 
-    def call(self, name: str, function: Callable[[], T]) -> T:
+    def call[T](self, name: str, function: Callable[[], T]) -> T:
         """Call a function in a laptop's namespace. Sockets that it creates stay there."""
         with ThreadPoolExecutor(
             1, initializer=enter_network, initargs=(_NAMESPACES / self._namespace(name),)

@@ -123,7 +123,7 @@ class StoredResponses:
         """Delete a response on all nodes. Raises NotFound, but an absent laptop's copy is deleted even then."""
         try:
             copy = await self.find(response_id, client_key_id)
-        except (NotFound, PeerLost):
+        except NotFound, PeerLost:
             if request_id := _id_in(response_id, _RESPONSE_ID):
                 await self.requests.delete_unseen(request_id, client_key_id, LIFE_SECONDS)
             raise

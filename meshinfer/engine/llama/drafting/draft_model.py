@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import Array, Sample, SampleInput
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable, StateSnapshot
@@ -19,7 +20,6 @@ from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import lc
 from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.topology.kv_format import KvFormat
 
 

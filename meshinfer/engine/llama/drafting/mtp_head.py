@@ -13,13 +13,13 @@ from collections.abc import Callable, Collection, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import Sample, SampleInput
 from meshinfer.engine.llama.drafting.mtp_context import MtpContext
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
-from meshinfer.prefix_cache.blocks import shared_length
 
 
 class LlamaMtpHead:

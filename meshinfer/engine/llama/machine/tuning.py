@@ -16,7 +16,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -45,7 +44,6 @@ _SHAPE = LayerShape(2048, 2048, heads=16, kv_heads=4)
 _THREADS_KIND, _THREADS_LAYERS = "q4_k", 5
 """The model for tuning the thread counts has 65 MB of weights, more than the processor's caches hold."""
 
-T = TypeVar("T")
 _Load = tuple[bool, KernelChoice | None]
 """Whether llama.cpp repacks weights, and which weights our kernels adopt."""
 
@@ -118,7 +116,7 @@ def remember_threads(counts: ThreadCounts) -> None:
     _remember(_threads_name(), counts)
 
 
-def fastest(seconds: Mapping[T, float]) -> T:
+def fastest[T](seconds: Mapping[T, float]) -> T:
     """Return the fastest choice. The first is the default, and wins unless another beats it by `LEAST_GAIN`."""
     usual = next(iter(seconds))
     return min(seconds, key=lambda each: seconds[each] * (1 if each == usual else LEAST_GAIN))
@@ -141,7 +139,7 @@ def _each(run: Callable[[int], object], sizes: Sequence[int]) -> None:
         run(tokens)
 
 
-def _least_seconds(runs: Mapping[T, Callable[[], object]], timer: Callable[[], float]) -> dict[T, float]:
+def _least_seconds[T](runs: Mapping[T, Callable[[], object]], timer: Callable[[], float]) -> dict[T, float]:
     """Return each run's best time. Runs are interleaved, so that noise and throttling affect all equally."""
     least = dict.fromkeys(runs, math.inf)
     for choice in [*runs] * _ROUNDS:
@@ -160,7 +158,7 @@ def _path(name: str) -> Path:
     return cache_directory() / "llama-tuning" / f"{digest_hex(machine)[:16]}-{name}.json"
 
 
-def _remembered(name: str, kind: type[T]) -> T | None:
+def _remembered[T](name: str, kind: type[T]) -> T | None:
     path = _path(name)
 
     def discard(error: Exception) -> None:

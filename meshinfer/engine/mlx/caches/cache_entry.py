@@ -105,7 +105,7 @@ class Entry:
     def rewind(self) -> None:
         """Undo the decode step that was run ahead, if there is one."""
         if self.ahead:
-            self.distinct, self.ahead = list(map(with_keys_of, self.distinct, self.ahead.before)), None
+            self.distinct, self.ahead = list(map(with_keys_of, self.distinct, self.ahead.before, strict=False)), None
 
     def take_ahead(self, tokens: mx.array) -> mx.array | None:
         """Return the logits of the step that was run ahead, if its input was `tokens` [rows, length].

@@ -77,7 +77,7 @@ def with_keys_of(other: Any, cache: Any) -> Any:
     """Return a copy of `cache` with the keys and values of `other`, or with none if `other` is None."""
     if isinstance(cache, caches.CacheList):
         others = [None] * len(cache.caches) if other is None else other.caches
-        return caches.CacheList(*map(with_keys_of, others, cache.caches))
+        return caches.CacheList(*map(with_keys_of, others, cache.caches, strict=False))
     copied = object.__new__(type(cache))
     attributes = copied.__dict__ = vars(cache).copy()
     for name, content in attributes.items():

@@ -80,7 +80,9 @@ def export_payloads(
     stage: Stage, entry: Entry, row: int, length: int, end: int, *, with_state: bool
 ) -> list[bytes] | None:
     """Export one row of `entry`, as in `EngineStage.export_block`. Keeps no reference to the cache's arrays."""
-    distinct = list(map(with_keys_of, entry.distinct, entry.ahead.before)) if entry.ahead else entry.distinct
+    distinct = (
+        list(map(with_keys_of, entry.distinct, entry.ahead.before, strict=False)) if entry.ahead else entry.distinct
+    )
     if _length_of(entry, distinct, row) not in (None, length):
         return None
     fields, start = _fields(distinct), block_start(end)

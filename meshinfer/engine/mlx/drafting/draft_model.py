@@ -19,13 +19,13 @@ import mlx.core as mx
 from mlx_lm.models.cache import BatchKVCache, KVCache
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Sample, SampleInput
 from meshinfer.engine.mlx.caches.cache_parts import parts_of
 from meshinfer.engine.mlx.loading.loader import LoadedSeat
 from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedDraft, sample_tokens
 from meshinfer.engine.mlx.steps.captured_steps import CapturedSteps
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.topology.kv_format import KvFormat
 
 _PLAIN = KVCache, BatchKVCache

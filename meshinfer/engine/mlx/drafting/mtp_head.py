@@ -24,6 +24,7 @@ from mlx import nn
 from mlx_lm.models.cache import trim_prompt_cache
 
 from meshinfer.base.errors import BadInput, MeshinferError
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Sample, SampleInput
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.drafting.draft_model import shown_to
@@ -38,7 +39,6 @@ from meshinfer.engine.mlx.sampling import SubmittedDraft, sample_tokens
 from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.models.formats.filenames import STORED_RANGES
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
-from meshinfer.prefix_cache.blocks import shared_length
 from meshinfer.wire.steps import StepControl
 
 log = logging.getLogger(__name__)

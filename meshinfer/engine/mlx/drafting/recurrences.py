@@ -73,7 +73,7 @@ class Recurrences:
                 model(mx.zeros((1, _PROBED_TOKENS), mx.int32), cache=cache)
             written = _shapes(states)
             step.replay(_PROBED_TOKENS - 1)
-        except (AttributeError, ValueError, TypeError, RuntimeError, IndexError):
+        except AttributeError, ValueError, TypeError, RuntimeError, IndexError:
             return None
         return Recurrences(step.mixers) if _shapes(states) == written else None
 

@@ -204,7 +204,7 @@ def _divided_tensors(
     unchanged = unchanged_tensors(tensors, parameters_of(model))
     try:
         divided = shard(model, TensorGroup(0, degrees[0]))
-    except (NotSplittable, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError):
+    except NotSplittable, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError:
         # A model's own sharding code may raise any of these errors. Sharding would then also fail at load time, so
         # report no divided tensors.
         return {}

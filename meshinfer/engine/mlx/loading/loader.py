@@ -262,7 +262,7 @@ def check_runs(directory: Path) -> None:
     try:
         with directory_with(directory, ()) as chosen:
             model, _ = _load(directory, chosen, strict=False)
-    except (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError):
+    except ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError:
         return  # not an error: many models cannot be built without their weights
     Structure.probe(model)
 

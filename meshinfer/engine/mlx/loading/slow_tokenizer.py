@@ -67,7 +67,7 @@ def _code(directory: Path) -> set[str]:
             found: Any = json.loads((directory / name).read_text(encoding="utf-8"))["auto_map"]
             for value in found.values() if isinstance(found, dict) else [found]:
                 named.update(text for text in (value if isinstance(value, list) else [value]) if isinstance(text, str))
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             continue
     return named
 

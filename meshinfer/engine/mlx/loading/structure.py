@@ -359,7 +359,7 @@ def _can_batch(model: nn.Module) -> bool:
         merged = [same[0].merge(list(same)) for same in zip(*sequences, strict=True)]
         for length in (2, 1):
             model(mx.zeros((len(sequences), length), mx.int32), cache=merged)
-    except (AttributeError, ValueError, TypeError, RuntimeError, IndexError):
+    except AttributeError, ValueError, TypeError, RuntimeError, IndexError:
         return False
     return True
 

@@ -72,7 +72,7 @@ def try_memory(
             break
         try:
             blocks.append((allocate or _block)(size))
-        except (MemoryError, RuntimeError):  # MLX raises RuntimeError
+        except MemoryError, RuntimeError:  # MLX raises RuntimeError
             stopped_by = "refused"
             break
         got += size

@@ -158,7 +158,7 @@ class _Cursor:
 
     def mask(self, window_size: int | None) -> mx.array:
         if window_size not in self._masks:
-            mask = mx.array(np.zeros((len(self._padding), 1, 1, self._capacity), bool))
+            mask = mx.array(np.zeros((len(self._padding), 1, 1, self._capacity), bool))  # pyright: ignore[reportArgumentType]
             self._masks[window_size] = mask, np.asarray(mask)
             self._set_inputs()
         return self._masks[window_size][0]

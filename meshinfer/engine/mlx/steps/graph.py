@@ -10,13 +10,9 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 import mlx.core as mx
 
-Name = TypeVar("Name", bound=Hashable)
-
-_Item = TypeVar("_Item")
 _NAMES_PER_EXPORT = 1024
 """MLX's limit on named arrays per exported graph.
 
@@ -26,7 +22,7 @@ _LINE = re.compile(r'\n(?:"?([A-Za-z]\w*)"? -> |\d+ -> "?(\w+)|\{ \d+ \[label)')
 """Matches an operation's input, its output or its declaration in DOT text. The edges follow the declaration."""
 
 
-class LazyGraph(Generic[Name]):
+class LazyGraph[Name: Hashable]:
     """The computation graph behind some unevaluated arrays.
 
     Args:
@@ -78,6 +74,6 @@ def _inputs(arrays: Mapping[str, mx.array]) -> dict[str, list[str]]:
     return inputs
 
 
-def _in_parts(items: Sequence[_Item], length: int) -> list[list[_Item]]:
+def _in_parts[Item](items: Sequence[Item], length: int) -> list[list[Item]]:
     """`items` in lists of at most `length`; one empty list if there are none."""
     return [list(items[start : start + length]) for start in range(0, max(1, len(items)), length)]

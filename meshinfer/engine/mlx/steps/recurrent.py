@@ -126,7 +126,7 @@ def _unit_triangular_inverse(a: mx.array) -> mx.array:
     inverse, index = mx.eye(size), np.arange(size)
     for level in range((size - 1).bit_length()):
         rows, columns = index[:, None] >> level, index >> level
-        inverse = inverse - inverse @ (a * mx.array((rows % 2 == 1) & (columns == rows - 1))) @ inverse
+        inverse = inverse - inverse @ (a * mx.array((rows % 2 == 1) & (columns == rows - 1))) @ inverse  # pyright: ignore[reportArgumentType]
     return inverse
 
 

@@ -109,7 +109,7 @@ class StepImages:
     @cached_property
     def rope_offsets(self) -> mx.array | None:
         """Each row's RoPE position offset at the start of the step, or None if all offsets are 0."""
-        offsets = list(map(rope_offset, self.images, self.starts))
+        offsets = list(map(rope_offset, self.images, self.starts, strict=False))
         return mx.array(offsets, mx.int32) if any(offsets) else None
 
     @cached_property

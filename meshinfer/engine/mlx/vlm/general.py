@@ -83,7 +83,7 @@ class GeneralModel(BaseVlmModel):
             self._set_positions(None)
         # With several rows, some models drop logits or replace their cache objects. `Structure.probe` catches this
         # error, and disables batching for the model.
-        if logits.shape[:2] != tokens.shape or not all(map(operator.is_, given, entries)):
+        if logits.shape[:2] != tokens.shape or not all(map(operator.is_, given, entries, strict=False)):
             raise ValueError("the model replaces its caches, or drops logits")
         return logits
 
@@ -110,7 +110,7 @@ class GeneralModel(BaseVlmModel):
             cache = [without_state(equivalent_cache(each)) for each in self._own_caches()]
             for length in (9, 1, 2):
                 self(mx.zeros((1, length), mx.int32), cache)
-        except (LookupError, AttributeError, TypeError, ValueError):
+        except LookupError, AttributeError, TypeError, ValueError:
             return False
         return True
 

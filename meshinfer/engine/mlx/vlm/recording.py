@@ -51,7 +51,7 @@ def check_keeps_no_state(model: Any) -> None:
         model(_tokens(1, length), other)
         for name, values in _attributes(model).items():
             earlier = before.get(name, [])
-            if len(values) != len(earlier) or not all(map(_is_same, values, earlier)):
+            if len(values) != len(earlier) or not all(map(_is_same, values, earlier, strict=False)):
                 raise BadInput(
                     f"mlx-vlm's {model.model_type} keeps a conversation's state in the model ({name})",
                     do="take another model, or its GGUF form",
@@ -107,7 +107,7 @@ def batches_allow(model: Any, structure: Structure, cuts: Collection[int]) -> bo
         try:
             if not all(_SeveredStep(model, structure, cache).cuts(count, length) >= {*cuts} for length in _LENGTHS[:2]):
                 return False
-        except (AttributeError, ValueError, TypeError, IndexError):
+        except AttributeError, ValueError, TypeError, IndexError:
             return False
     return True
 

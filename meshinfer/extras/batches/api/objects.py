@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict
 
 import msgspec
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.extras.batches.api.job import WINDOW_SECONDS, BatchHead, BatchProgress
 from meshinfer.jobs.ownership import DataRights

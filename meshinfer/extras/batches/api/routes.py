@@ -166,7 +166,7 @@ class BatchesApi(Endpoints):
         file_id, key_id = request.path_params["file_id"], client_key_id(request)
         try:
             _, summary = await self._files.find(file_id, key_id)
-        except (NotFound, PeerLost):
+        except NotFound, PeerLost:
             if (match := FILE_ID.fullmatch(file_id)) and not match[2]:
                 await self._requests.delete_unseen(match[1], key_id, LIFE_SECONDS)
             raise
@@ -283,7 +283,7 @@ class BatchesApi(Endpoints):
         try:
             with _deleting():
                 await self._requests.delete_all([(await self._batch(batch_id, key_id)).header])
-        except (NotFound, PeerLost):
+        except NotFound, PeerLost:
             if match := _BATCH_ID.fullmatch(batch_id):
                 await self._requests.delete_unseen(match[1], key_id, WINDOW_SECONDS + 2 * LIFE_SECONDS)
             raise

@@ -55,7 +55,7 @@ def collect_job(job: TableJob, mesh: BatchMesh, output: Path, *, as_json: bool) 
             f"this mesh does not have the batch of {job.name}, which was collected, deleted or older than 7 days",
             do="pass the --api and --api-key with which it was started, or start it again",
         ) from error
-    except (KeyboardInterrupt, MeshinferError):
+    except KeyboardInterrupt, MeshinferError:
         say_how_to_return(job, mesh, "\nThe batch stays in the mesh.")
         raise
     job.forget()

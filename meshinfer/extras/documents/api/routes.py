@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import base64
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 from pydantic import BaseModel, Field
 from starlette.requests import Request
 from starlette.responses import Response
-from typing_extensions import TypedDict  # pydantic rejects `typing.TypedDict` before Python 3.12
 
 from meshinfer.api.documents import DocumentRequest
 from meshinfer.api.errors import BodyTooLarge

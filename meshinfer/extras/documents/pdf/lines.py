@@ -48,11 +48,11 @@ class PageWriter:
 
     def _lines(self, rows: Sequence[Row]) -> Iterator[str]:
         gaps = [*map(_gaps, rows)]
-        pitches = [0.0, *map(pitch_ems, rows, rows[1:])]
+        pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False)]
         self._space_ems = _lower_quartile([gap for row in gaps for gap in row if gap < 0.7] or [0.25])
         paragraph_ems = max(_PARAGRAPH_EMS, 1.2 * _lower_quartile(pitches[1:]) * (len(rows) > 12))
         margin = _lower_quartile([row[0].left for row in rows])
-        cells = [*map(self._cells, rows, gaps)]
+        cells = [*map(self._cells, rows, gaps, strict=False)]
         tables = dict(self._table_ranges(cells, pitches))
         at, is_after_table = 0, False
         while at < len(rows):
@@ -142,7 +142,7 @@ def _is_overprinted(before: Word, word: Word) -> bool:
 
 
 def _gaps(row: Row) -> list[float]:
-    return [gap for gap in map(gap_ems, row, row[1:]) if gap > _WORD_GAP_EMS]
+    return [gap for gap in map(gap_ems, row, row[1:], strict=False) if gap > _WORD_GAP_EMS]
 
 
 def _is_sentence(row: Row, gaps: Sequence[float]) -> bool:

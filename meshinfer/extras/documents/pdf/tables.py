@@ -119,7 +119,7 @@ class PageTable:
             return all(map(self._has_one_number, cells))
         has_single_line = any(len(cell) == 1 for cell in cells) or len({*map(len, wrapped)}) > 1
         runs_on = any(self.text(line)[0].islower() for cell in wrapped for line in cell[1:])
-        return (has_single_line or runs_on) and all(map(self._is_wrapped, cells, self.columns))
+        return (has_single_line or runs_on) and all(map(self._is_wrapped, cells, self.columns, strict=False))
 
     def _has_one_number(self, lines: Sequence[Row]) -> bool:
         return sum(bool(_NUMBER.fullmatch(self.text(line))) for line in lines) < 2

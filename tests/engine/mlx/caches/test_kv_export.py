@@ -91,7 +91,7 @@ def test_every_model_type_continues_alike_or_has_no_block_format(name: str, tmp_
     try:
         write_weights(tmp_path, name)
         stepper = stepper_of(load_seat(tmp_path, 0, None, computes_float32=True))
-    except (BadInput, SystemExit):
+    except BadInput, SystemExit:
         pytest.skip("it does not run on this machine")
     if not stepper.block_format:
         pytest.skip("it has caches of its own")

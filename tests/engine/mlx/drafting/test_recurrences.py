@@ -92,7 +92,7 @@ def test_every_model_type_rolls_back_exactly_or_does_not_speculate(tmp_path: Pat
         try:
             write_weights(tmp_path, name)
             stepper = stepper_of(load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True))
-        except (MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError):
+        except MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError:
             continue  # it does not load (test_every_model.py)
         if not stepper.is_truncatable:
             (off if not stepper.can_speculate else exact if is_exact(stepper) else different).append(name)

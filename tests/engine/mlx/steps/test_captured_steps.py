@@ -323,7 +323,7 @@ def test_every_model_type_has_the_same_bits(tmp_path, variant):
             write_weights(tmp_path, name, **VARIANTS[variant])
             stage = load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True).stage
             usual_step(stage, *inputs(stage, 1, 2), stage.make_cache())
-        except (MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError):
+        except MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError:
             continue  # it does not load (test_every_model.py), or has no such variant
         # mlx-lm sorts the experts of 32 rows.
         if stage.structure.batches and any(compare(stage, [5])) and any(compare(stage, [1, 2, 3, 7] * 8)):
@@ -343,7 +343,7 @@ def test_every_shardable_model_type_has_the_same_bits(tmp_path):
                 continue
             write_weights(tmp_path, name, vocab_size=96)
             expected, _ = logits_of_group(tmp_path, ())
-        except (MeshinferError, AttributeError, ImportError, LookupError, SystemExit, TypeError, ValueError):
+        except MeshinferError, AttributeError, ImportError, LookupError, SystemExit, TypeError, ValueError:
             continue  # it does not shard (test_tensor_groups.py), or has no batches
         logits, count = logits_of_group(tmp_path, (0, 1))
         assert logits == expected, name

@@ -287,7 +287,7 @@ def test_prefix_cache_is_right_after_stops_and_a_cancellation(name: str):
     """Each session ends with a step ahead, in a batch or alone. Its next turn continues without the last token."""
     records = [request(n, 30 + 3 * n, 30, replace(SEEDED, temperature=3.0)) for n in (1, 2, 3)]
     answers = plain_answers(name, *records)
-    (records[0], answers[0]), (records[1], answers[1]) = map(stopping, records, answers, (4, 10))
+    (records[0], answers[0]), (records[1], answers[1]) = map(stopping, records, answers, (4, 10), strict=False)
     instance = Instance(name, [True], concurrency=8)
     instance.open(*records)
     instance.work(lambda: len(instance.tokens(records[2])) == 27)
@@ -368,7 +368,7 @@ def test_every_model_type_takes_back_a_step(tmp_path: Path, monkeypatch: pytest.
                 write_weights(tmp_path, name)
                 seat = load_seat(tmp_path, 0, None, computes_float32=True, keeps_weights=True)
                 expected = logits_of_steps(seat, gpu=False)
-            except (MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError):
+            except MeshinferError, LookupError, RuntimeError, SystemExit, TypeError, ValueError:
                 continue  # it does not load (test_every_model.py)
             compared += 1
             if not mx.allclose(logits_of_steps(seat, gpu=True), expected, atol=1e-3, rtol=1e-3):
