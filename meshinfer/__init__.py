@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 
 if sys.version_info < (3, 14):  # noqa: UP036 - after `git pull`, a clone still has its old environment
-    raise ImportError("meshinfer needs Python 3.15 or 3.14. Run ./scripts/install in its clone.")
+    sys.exit("meshinfer needs Python 3.15 or 3.14. Run ./scripts/install in its clone.")
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
 __version__ = "0.10.0"

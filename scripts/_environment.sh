@@ -76,7 +76,7 @@ _find_python() {
         set -- "$@" "${PYENV_ROOT:-$HOME/.pyenv}"/versions/3.*/bin/python3 \
             "${UV_PYTHON_INSTALL_DIR:-${XDG_DATA_HOME:-$HOME/.local/share}/uv/python}"/cpython-3.*/bin/python3
     fi
-    found=$("$1" --version 2>/dev/null || echo none) needed="CPython 3.15 or 3.14, not free-threaded"
+    found=$("${MESHINFER_PYTHON:-python3}" --version 2>/dev/null || echo none) needed="CPython 3.15 or 3.14, not free-threaded"
     for candidate in "$@"; do
         if _fits "$candidate"; then
             command -v "$candidate"
@@ -91,12 +91,12 @@ _find_python() {
         return 1
     fi
     if _fetch_python; then return; fi
-    case "$system" in
-        Darwin) say "Install Python 3.15 from python.org, or with:   /opt/homebrew/bin/brew install python@3.15" ;;
-        *) say "Install one with your package manager: apt-get install python3.15, dnf install python3.15, …" ;;
-    esac
     say "To download one with uv (astral.sh):   MESHINFER_FETCH_PYTHON=yes $0"
     say "To use one that is not on the PATH:    MESHINFER_PYTHON=/path/to/python3 $0"
+    case "$system" in
+        Darwin) say "Or install Python 3.15 from python.org, or with:   /opt/homebrew/bin/brew install python@3.15" ;;
+        *) say "Or install python3.15 with your package manager, if it has that version." ;;
+    esac
     return 1
 }
 

@@ -30,7 +30,7 @@ from scripts.bench.assets import llama_cpp_source
 from tests.outside_tools import installed_packages
 
 _ASSETS = platformdirs.user_cache_path("meshinfer", appauthor=False) / "test-assets"
-_OLLAMA_VERSION, _TORCH_VERSION = "0.24.0", "2.13.0"
+_OLLAMA_VERSION, _TORCH_VERSION = "0.24.0", "2.16.0"
 _RECIPES = Path(__file__).with_name("tiny_checkpoints.py")
 
 

@@ -161,6 +161,11 @@ def test_a_python_without_wheels_is_passed_over(mac: Mac, unfit: str, version: s
     assert mac.version() == version
 
 
+def test_an_old_python_is_named_in_the_refusal(mac: Mac) -> None:
+    mac.program("python3", 'test "$1" = --version && echo Python 3.11.2')
+    assert "found: Python 3.11.2." in mac.run().stderr
+
+
 @pytest.mark.parametrize("place", [".pyenv/versions/3.15.1", ".local/share/uv/python/cpython-3.15.1-macos"])
 def test_the_pythons_of_pyenv_and_uv_are_found(mac: Mac, place: str) -> None:
     mac.python("python3", version="3.9")

@@ -80,7 +80,8 @@ sys.exit("%d.%d" % sys.version_info[:2] != sys.argv[1] or sys.implementation.nam
          or (sys.platform, platform.machine()) == ("darwin", "x86_64"))' "$1" 2>/dev/null && return
     done
     fail "The other laptop's packages need Python $1, which this laptop does not have for its processor.
-Install it, for example with \`uv python install $1\`, and run this again."
+Install it, for example with \`uv python install $1\`, and run this again. Without internet, use a kit that brings
+its own Python. \`meshinfer share --for all --to FOLDER\` makes one on a laptop that is online."
 }
 
 main() {

@@ -9,13 +9,14 @@ import tomllib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from importlib import metadata
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urldefrag, urlsplit
 
 import httpx
 
-from meshinfer.base.errors import MeshinferError, PeerLost
+from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import digest_hex
 from meshinfer.cli.engine.wheels import index_errors, wheel_urls
 from meshinfer.extras.kits.systems import MACOS, PYTHON_VERSION, UV_VARIABLES, KitSystem
@@ -67,7 +68,10 @@ def provide_tools() -> Path:
 
     Raises:
         PeerLost: they cannot be installed.
+        Refused: this Python cannot unpack conda's packages.
     """
+    if not find_spec("_zstd"):
+        raise Refused(f"{sys.executable} was built without zstd", do="make the kit with a Python from uv or python.org")
     entries = "\n".join(text for name, text in _entries(_KIT_LOCK) if name in _TOOLS)
     key = digest_hex(repr((entries, sys.version)).encode(), length_bytes=4)
     if not (directory := cache_directory() / "kit-tools" / key).exists():

@@ -20,7 +20,7 @@ from tests.outside_tools import installed_packages
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), pytest.mark.posix("guidellm needs uvloop")]
 
-PACKAGES = ("guidellm==0.8.1", "llama-benchy==0.4.0", "torch==2.13.0")
+PACKAGES = ("guidellm==0.8.1", "llama-benchy==0.4.0", "torch==2.16.0")
 
 
 @pytest.fixture(scope="module")
