@@ -108,6 +108,7 @@ def test_an_installer_replaces_the_last_release_after_another_laptops_response(h
     joining += ("--loopback", "--no-discovery", "--memory", "1MiB")
     path = f"{tmp_path / 'release'}{os.pathsep}{os.environ['PYTHONPATH']}"
     released = ("env", f"PYTHONPATH={path}", "PYTHONSAFEPATH=1")
+    released += ("MESHINFER_KERNELS=off", "MESHINFER_LLAMA_KERNELS=off")  # their compiler would outlive the agent
     other = start(tmp_path / "other", *joining, prefix=released, ends_with_us=True)
     with ending(other.process):
         wait_until(lambda: MODEL in str(get(other.url, "/v1/models")), PLACE_SECONDS, "the nodes meet")
