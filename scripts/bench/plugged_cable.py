@@ -79,12 +79,14 @@ def main() -> None:
     given, store = parser.parse_args(), small_model_store()
     with agent_group(partial(WifiLaptops, radio=RADIO), store, 2, MEMORY_BYTES) as later:
         measure(later, 0)  # loads the model
+        later.wait_for_probes()
         wifi = [measure(later, 1 + each) for each in range(min(5, given.rounds))]
         predicted = predicted_gain(later)
         later.machines.plug_cable("n0", "n1")
         due = time.monotonic() + given.wait
         with agent_group(partial(CabledLaptops, radio=RADIO), store, 2, MEMORY_BYTES) as first:
             measure(first, 0)
+            first.wait_for_probes()
             time.sleep(max(0.0, due - time.monotonic()))
             waited = given.wait + time.monotonic() - due
             pairs = [(measure(later, 10 + each), measure(first, 10 + each)) for each in range(given.rounds)]

@@ -173,4 +173,4 @@ class WhatIfAnswer(TypedDict):
     assume: list[str]
     text: str
     gain: NotRequired[float]
-    """How many times as fast a typical request becomes. Absent unless the model fits both before and after."""
+    """How many times as fast a typical request becomes. Needs measured speeds, and a model that fits before and after."""

@@ -82,10 +82,8 @@ class WhatIf:
                     return compared(now, then)
             return None
         plan = now.preview.plans[0]
-        assert plan.prediction is not None
-        if any(hop.assumed.endswith("not measured yet") for hop in plan.prediction.hops):
-            # Such a link is priced as very slow, so any change would seem to gain.
-            return {"assume": [], "text": "The links are not measured yet. Ask again in a minute."}
+        if why := advice.why_gain_is_unknown(plan):
+            return {"assume": [], "text": why}
         asks = dict.fromkeys((self._places[0], now.place))
         queries = [replace(query, workload=each.workload, constraints=each.constraints) for each in asks]
         if recent := now.preview.recent_workload:
@@ -117,7 +115,7 @@ def compared(before: ChangedPreview, after: ChangedPreview) -> WhatIfAnswer:
 
 def _gain(before: ChangedPreview, after: ChangedPreview) -> float | None:
     now, then = before.preview.plans, after.preview.plans
-    return advice.gain(now[0], then[0]) if now and then else None
+    return advice.gain(now[0], then[0]) if now and then and not advice.why_gain_is_unknown(now[0]) else None
 
 
 def _parse(spec: str, topology: Topology, card: ModelCard, away: Sequence[FurtherLaptop]) -> Change:

@@ -43,6 +43,8 @@ The memory rate is that of one thread reading 4-bit weights. The FLOP rate is a 
 """
 UNMEASURED_WITHOUT_KERNELS = UNMEASURED_NODE.slower(10)
 """Assumed speed of an unmeasured CPU node that lacks meshinfer's CPU kernels."""
+SPEED_UNMEASURED = "speed not measured yet"
+"""What a prediction says about a stage that was priced with `assumed_speed`."""
 UNMEASURED_GPU_GAIN = 2.0
 """Assumed speed-up of an unmeasured llama.cpp GPU over its node's CPU. At 1, plans would never use the GPU."""
 FUSED_RECURRENCE = (8.0, 20.0)
@@ -109,7 +111,7 @@ def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
     """The node's speeds for the weight formats and recurrent layers of the model `card`."""
     if not has_speeds(node):
         speed = assumed_speed(node)
-        why = "its measured speed is implausible" if node.speeds else "speed not measured yet"
+        why = "its measured speed is implausible" if node.speeds else SPEED_UNMEASURED
         rates = NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
     else:
         rates = _measured_rates(node, node.speeds, card)

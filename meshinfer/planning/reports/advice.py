@@ -14,6 +14,7 @@ from functools import partial
 from meshinfer.base.units import MIB, format_list, format_rate, format_seconds
 from meshinfer.planning.changes import Cable, Change, ClosedPrograms, FurtherLaptop, MoreMemory, with_changes
 from meshinfer.planning.costs.cost import worth_moving
+from meshinfer.planning.costs.measured import SPEED_UNMEASURED
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.planner import best_plan, plan_for
 from meshinfer.planning.query import PlanQuery
@@ -138,6 +139,19 @@ def _with_reach(query: PlanQuery) -> list[NodeCard]:
     return sorted(nodes, key=lambda each: -_reach(query, each))[:MOST_TRIED]
 
 
+def why_gain_is_unknown(plan: Plan) -> str:
+    """What `plan` had to assume, for users; empty if all is measured.
+
+    The assumed figures are very slow. With them, a cable's gain of 2.5 was predicted as 1.2.
+    """
+    assert plan.prediction is not None
+    if any(hop.assumed.endswith("not measured yet") for hop in plan.prediction.hops):
+        return "The links are not measured yet. Ask again in a minute."
+    if any(stage.assumed == SPEED_UNMEASURED for stage in plan.prediction.stages):
+        return "A laptop has not measured its speed yet. Ask again after a minute without requests."
+    return ""
+
+
 def gain(now: Plan, then: Plan) -> float:
     """The speedup of `then` over `now`. Times are per token, because a small KV pool shortens the assumed request."""
 
@@ -155,7 +169,7 @@ def is_clear(factor: float) -> bool:
 
 
 def effect(changes: Sequence[Change], before: Preview, after: Preview) -> str:
-    """Describe in one sentence how `changes` to the mesh would affect the model's speed, or whether it would fit."""
+    """Describe how `changes` to the mesh would affect the model's speed, or whether it would fit."""
     given = f"With {format_list(each.text for each in changes)}"
     if not after.plans:
         return f"{given}, the model would {'' if before.plans else 'still '}not fit."
@@ -167,6 +181,8 @@ def effect(changes: Sequence[Change], before: Preview, after: Preview) -> str:
         figures = "" if is_embedder else f": about {rate} tokens/s, and a context of {tokens:,} tokens"
         return f"{given}, the model would fit{figures}."
     now = before.plans[0]
+    if why := why_gain_is_unknown(now):
+        return f"{given}, the gain cannot be predicted. {why}"
     old, factor = now.prediction, gain(now, then)
     assert old is not None
     verdict = f"{factor:.1f} times as fast" if is_clear(factor) or is_clear(1 / factor) else "about as fast"

@@ -114,6 +114,18 @@ def test_the_advice_gains_what_it_says_until_nothing_would_help() -> None:
     play(1, [SimLaptop(16, 5 * GIB)] * 2, LinkSpeed(0.02, 5e6, SOFTWARE_SECONDS), scenario)
 
 
+def test_no_gain_is_predicted_from_assumed_speeds() -> None:
+    async def scenario(home: PlanningHousehold) -> None:
+        home.nodes[1].services.this_node.announce(speeds=())
+        await trio.sleep(10)
+        plan = await home.plan(assume="cable", advise=True)
+        for each in (plan["assumed"], plan["advice"]):
+            assert "gain" not in each
+            assert "has not measured its speed yet" in each["text"]
+
+    play(1, [SimLaptop(16, 5 * GIB)] * 2, WIFI, scenario)
+
+
 def test_closing_programs_is_advised_before_buying_a_laptop() -> None:
     async def scenario(home: PlanningHousehold) -> None:
         announce = home.nodes[0].services.this_node.announce
