@@ -263,7 +263,7 @@ def save(family: str, directory: Path) -> None:
     model_class = getattr(transformers, class_name)
     # Ollama may choose the other expert at a near tie, and recurrent layers carry that to later tokens. The tokenizer's text
     # differs between Pythons, so a new one may need another seed.
-    torch.manual_seed(30)
+    torch.manual_seed(30 if family == "qwen35moe" else 0)
     model = model_class(model_class.config_class(**json.loads(json.dumps(settings))))
     for name, weight in model.named_parameters():  # the default ones are so small that no layer would change a token
         if "embed_tokens" in name:
