@@ -1,4 +1,4 @@
-"""Compares a mesh a minute after it got a cable with a mesh that started with one. The goal is 0.9 of the speed.
+"""Compares a mesh one or two minutes after it got a cable with a mesh that started with one. The goal is 0.9 of the speed.
 
     python -m scripts.bench.plugged_cable [--rounds 7] [--wait 60]         (needs root, for namespaces)
 
