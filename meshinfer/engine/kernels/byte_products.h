@@ -67,6 +67,9 @@ INLINE inline Ints add_fours(Ints sum, Words weights, Ints inputs) {
 #endif
 }
 
+// All bits of each negative byte.
+INLINE inline Words negative_bytes(Words bytes) { return (Words)((Bytes)bytes > 127); }
+
 // Converts a small integer to the form that `scaled_fours` takes.
 INLINE inline Ints scale_for_fours(Ints scale) { return SUMS_IN_HALVES ? (scale & 0xffff) | scale << 16 : scale; }
 

@@ -78,6 +78,16 @@ void round_input(const float* x, int columns, int planes, char* to, int64_t step
   }
 }
 
+// On x86, signed weights need the inputs negated, and that instruction competes with the multiplications. So prefill only
+// flips the inputs' bits, which gives -x - 1. Each sum then lacks the magnitudes of its negative weights, and starts with them.
+constexpr bool flips_inputs([[maybe_unused]] Form f) {
+#if defined(__x86_64__)
+  return f.is_signed && f.group == f.section;
+#else
+  return false;
+#endif
+}
+
 // One section of a panel, with a byte for each weight.
 template <Form F>
 struct UnpackedSection {
@@ -86,6 +96,7 @@ struct UnpackedSection {
   Floats factors[2];
   Ints scales[GROUPS > 1 ? GROUPS : 0][2];
   Floats minima[F.has_minima ? GROUPS : 0][2];
+  Ints magnitudes[flips_inputs(F) ? 2 : 0];  // of the negative weights
 };
 
 // `Packed` and `Unpacked` read a panel's sections. In both, `scale` has the form that `scaled_fours` takes.
@@ -93,7 +104,7 @@ template <class Type>
 struct Packed : Type {
   static constexpr int PER_BLOCK = Type::WEIGHTS / Type::FORM.section;
   static constexpr int FETCHES = (Type::BYTES * PANEL_ROWS / PER_BLOCK + Prefetch::BYTES - 1) / Prefetch::BYTES;
-  static constexpr bool IS_UNROLLED = true;
+  static constexpr bool IS_UNROLLED = true, FLIPS_INPUTS = false;
   INLINE Packed(const char* panel, uint64_t s, int half) {
     this->at = panel + s / PER_BLOCK * Type::BYTES * PANEL_ROWS, this->h = s % PER_BLOCK, this->part = half;
     if constexpr (requires { this->codes; }) this->look_up(*this);
@@ -105,7 +116,7 @@ template <Form F>
 struct Unpacked {
   static constexpr Form FORM = F;
   static constexpr int FETCHES = F.section / std::max(32, F.span);
-  static constexpr bool IS_UNROLLED = false;
+  static constexpr bool IS_UNROLLED = false, FLIPS_INPUTS = flips_inputs(F);
   const UnpackedSection<F>& section;  // shifted, so that index 0 is this half of the panel
   INLINE Unpacked(const char* panel, uint64_t s, int half) : section(((const UnpackedSection<F>*)(panel + half * sizeof(Words)))[s]) {}
   INLINE Words four(int64_t i) const { return section.fours[i][0]; }
@@ -135,10 +146,14 @@ void unpack_sections(const char* __restrict panel, int sections, char* __restric
         if constexpr (F.group < F.section) to.scales[g][part] = from.scale(g);
         if constexpr (F.has_minima) to.minima[g][part] = from.minimum(g);
       });
+      Ints magnitudes{};
       unrolled<F.section / 4>([&](int i) INLINE {
         fetch_in_step<(Packed<Type>::FETCHES + 1) / 2, F.section / 4>(ahead, i);
-        to.fours[i][part] = from.four(i);
+        const Words four = to.fours[i][part] = from.four(i);
+        if constexpr (flips_inputs(F))
+          magnitudes -= scaled_fours(add_fours(Ints{}, negative_bytes(four) & EACH_BYTE, (Ints)four), scale_for_fours(Ints{} + 1));
       });
+      if constexpr (flips_inputs(F)) to.magnitudes[part] = magnitudes;
     }
   cursor = ahead;
 }
@@ -155,6 +170,8 @@ void multiply_sections(const char* panel, const char* tile, int sections, Prefet
   for (int s = 0; s < sections; ++s, x += P) {
     const Reader weights[2] = {{panel, (uint64_t)s, 0}, {panel, (uint64_t)s, 1}};
     Ints scaled[P][2] = {};
+    if constexpr (Reader::FLIPS_INPUTS)
+      unrolled<2 * P>([&](int i) INLINE { scaled[i / 2][i % 2] = weights[i % 2].section.magnitudes[0]; });
     const auto add_span = [&](auto run, int within) INLINE {
       const auto span = run * (RUN / F.span) + within;
       Ints sums[P][2] = {};
@@ -162,12 +179,18 @@ void multiply_sections(const char* panel, const char* tile, int sections, Prefet
       unrolled<F.span / 4>([&](int j) INLINE {
         const auto i = span * (F.span / 4) + j;
         Words fours[2] = {weights[0].four(i), weights[1].four(i)};
+        Words flips[2] = {};
+        if constexpr (Reader::FLIPS_INPUTS)
+          unrolled<2>([&](int part) INLINE {
+            flips[part] = negative_bytes(fours[part]);
+            fours[part] = (Words)((Bytes)(fours[part] ^ flips[part]) - (Bytes)flips[part]);
+          });
         KEEP_IN_REGISTER(fours[0]);
         KEEP_IN_REGISTER(fours[1]);
         unrolled<P>([&](int p) INLINE {
           const Ints inputs = in_all_lanes(x[p].words + i);
           unrolled<2>([&](int part) INLINE {
-            sums[p][part] = add_fours<F.is_signed>(sums[p][part], fours[part], inputs);
+            sums[p][part] = add_fours<(F.is_signed && !Reader::FLIPS_INPUTS)>(sums[p][part], fours[part], inputs ^ (Ints)flips[part]);
             KEEP_IN_ORDER(sums[p][part]);  // stops GCC from deferring the additions via the stack
           });
         });
