@@ -22,12 +22,13 @@ from meshinfer.base.units import MIB
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.caches.state_format import State, logged_memories
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
-from meshinfer.engine.llama.layer_range import ImageBatch, LayerRange, Logits, RangeContext
+from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.loading.describe import card_of
 from meshinfer.engine.llama.loading.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.machine.threads import DecodeThreads
 from meshinfer.engine.llama.machine.tuning import thread_counts
+from meshinfer.engine.llama.range_context import ImageBatch, Logits, RangeContext
 from meshinfer.planning.capacity.llama_memory import llama_kv_format
 from meshinfer.system.hardware.cpu import waited_seconds
 from meshinfer.system.native.c_runtime import set_variables

@@ -1,4 +1,4 @@
-"""Loads layers `[start, end)` of a stored GGUF model into llama.cpp, and runs batches through them.
+"""Loads layers `[start, end)` of a stored GGUF model into llama.cpp.
 
 A whole model is loaded directly from its files, unless its header had to be rewritten for llama.cpp. Any other range is
 presented to llama.cpp as a smaller model, called a slice (`engine.llama.loading.slices`). A slice is read from the
@@ -8,48 +8,32 @@ stored files (`engine.llama.loading.slice_file`) and connected to the neighbouri
 
 from __future__ import annotations
 
-import ctypes
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from meshinfer.base.errors import BadInput, CorruptModel, OutOfMemory, ProtocolError
+from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.threads import pause
 from meshinfer.engine.llama.cpu.library import GgmlKernels
 from meshinfer.engine.llama.cpu.weights import AdoptedWeights, KernelChoice
-from meshinfer.engine.llama.ggml import copy_of_floats, memory_at, new_context
-from meshinfer.engine.llama.graphs.cpu_attention import copy_by_head, cpu_buffer_bytes
 from meshinfer.engine.llama.graphs.graph_check import check_slice
-from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphCut, GraphHook
-from meshinfer.engine.llama.graphs.graph_window import GraphWindow
-from meshinfer.engine.llama.graphs.kept_batch import KeptBatch
-from meshinfer.engine.llama.graphs.rope_input import SECTIONS, RopeInput, uses_mrope
-from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines, start_backends
+from meshinfer.engine.llama.library import failure, lc, logged_lines, start_backends
 from meshinfer.engine.llama.loading.cuts import NGRAM_TABLE, tensor_use, vocabulary_size
 from meshinfer.engine.llama.loading.describe import main_kind
 from meshinfer.engine.llama.loading.slice_file import load_slice, read_stored
 from meshinfer.engine.llama.loading.slices import SHORT_ROPE, Slice, TensorContent, slice_of
 from meshinfer.engine.llama.machine.devices import cpu_experts_pattern, model_parameters, override_pre_tokenizer
-from meshinfer.engine.llama.table_prefetch import add_prefetches
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mtp import head_tensors, own_mixer, with_stored_head
 from meshinfer.models.pieces import UNUSED
 from meshinfer.models.stored_pieces import read_stored_ranges
 from meshinfer.system.hardware.memory import advise_huge_pages, anonymous_mappings
 from meshinfer.topology.placement import NO_OFFLOAD, Offload
-from meshinfer.wire.images import PromptImage, RunPart, rope_positions, run_parts
-
-Logits = Literal["last", "all", "none"]
-"""For which tokens of each row the last stage returns logits."""
-
-_MicroBatch = tuple[list[int], int, int, RunPart | None]
-"""A micro-batch as (row indices, start token, end token, the span of image tokens that it lies in or None)."""
 
 _POLL_SECONDS = 0.2
 _REPORTS = 100
@@ -59,22 +43,6 @@ _ADOPTION_SHARE = 0.1
 Without progress reports, that phase would look like a stalled load.
 """
 _MATRICES = r"^(blk\.\d+\.(attn|ffn|ssm)_(?!.*norm)\w+|output|token_embd)\.weight$"
-_NO_SLOT = 1
-_IN_SEQUENCE_ORDER = frozenset({"deepseek4", "deepseek41"})
-"""Architectures for which llama.cpp batches only consecutive sequence ids, even with a unified KV cache."""
-
-
-class CacheFull(OutOfMemory):
-    """llama.cpp found no room for a batch in its KV cache."""
-
-
-@dataclass(frozen=True, slots=True)
-class ImageBatch:
-    """The images of a step's sessions."""
-
-    by_row: Sequence[Sequence[PromptImage]]
-    features: Mapping[bytes, NDArray[np.float32]]
-    """Encoded features by image digest. Only the first stage reads them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,348 +298,3 @@ def wait_for_tensors(
 def _overlap(ranges: Sequence[tuple[int, int]], tensor: GgufTensor) -> int:
     first, last = tensor.offset, tensor.end
     return sum(min(end, last) - max(begin, first) for begin, end in ranges if begin < last and first < end)
-
-
-class RangeContext:
-    """A `llama_context` for loaded layers.
-
-    The constructor modifies `parameters`: it installs the graph hook and adjusts the batch and output sizes. Steps may
-    contain images only if `takes_images` is set.
-
-    Raises:
-        OutOfMemory: an allocation failed.
-    """
-
-    def __init__(self, layers: LayerRange, parameters: Any, *, takes_images: bool = False) -> None:
-        self._layers, self._cut, self._rope = layers, None, None
-        self._window: GraphWindow | None = None
-        self._window_changes = 0
-        self._takes_images = takes_images
-        self._kept_batch = KeptBatch(layers.model)
-        self.keeps_rows_apart = False
-        """Whether each row is a micro-batch of its own. A batch of several rows may move any recurrent state."""
-        self.cpu_buffer_bytes = 0
-        """Size of the CPU compute buffer, which limits how much of the KV cache `copy_by_head` may copy."""
-        self.final_states: NDArray[np.float32] | None = None
-        """Final hidden state of each token of the latest `run`, for the MTP head.
-
-        None without a head, or if the run had several rows.
-        """
-        # The next stage needs every token's hidden state, but llama.cpp drops tokens without logits before the last
-        # MLP. A slice with a stub vocabulary therefore requests logits for all tokens, which is cheap. Other slices
-        # need not: they end with an extra trailer layer, or their architecture keeps all tokens for an MTP head.
-        self._computes_logits = layers.is_last or not (layers.slice.has_vocabulary or layers.slice.has_trailer)
-        parameters.n_batch = parameters.n_ubatch = min(parameters.n_batch, parameters.n_ubatch)
-        with ExitStack() as resources, logged_lines() as lines:
-            if not (layers.is_first and layers.is_last):
-                self._cut = GraphCut(layers.slice, layers.embedding, layers.absent, parameters.n_ubatch, resources)
-            if takes_images and uses_mrope(layers.model):
-                self._rope = RopeInput(parameters.n_ubatch, resources)
-            self._hook = GraphHook(self._change, resources)
-            self._hook.install(parameters)
-            self._kept_batch.install(parameters)
-            if not layers.is_last:
-                parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
-            self.context = new_context(layers.model, parameters, resources)
-            self._hook.check()
-            if not (lc.llama_model_is_recurrent(layers.model) or lc.llama_model_is_hybrid(layers.model)):
-                self._kept_batch.locate(self.context)
-            if layers.slice.has_mtp or not (self._computes_logits or layers.slice.has_trailer):
-                lc.llama_set_embeddings_nextn(self.context, True, False)
-            self._resources = resources.pop_all()
-        self._most_tokens: int = lc.llama_n_ubatch(self.context)
-        self._most_logit_rows: int = min(parameters.n_outputs_max or self._most_tokens, self._most_tokens)
-        self.cpu_buffer_bytes = cpu_buffer_bytes(lines)
-        self._takes_any_order = (
-            parameters.kv_unified
-            and not lc.llama_model_is_recurrent(layers.model)
-            and layers.header.architecture not in _IN_SEQUENCE_ORDER
-        )
-        self._batch = TokenBatch(self._most_tokens)
-        self._vocab_size, self._input_width = layers.vocab_size, layers.input_width
-        self._result_width = layers.output_width or layers.vocab_size
-        self._padded_vocab_size: int = lc.llama_vocab_n_tokens(lc.llama_model_get_vocab(layers.model))
-
-    def close(self) -> None:
-        self._resources.close()
-
-    def _change(self, graph: Graph) -> None:
-        if self._cut:
-            self._cut.cut(graph)
-        if self._rope:
-            self._rope.connect(graph)
-        if self._window:
-            self._window.narrow(graph, self._batch.size)
-        elif self.cpu_buffer_bytes:
-            copy_by_head(graph, self.cpu_buffer_bytes, self._most_tokens, self._layers.kernels)
-        if self._layers.maps_table:
-            add_prefetches(graph)
-
-    def use_window(self, window: GraphWindow | None) -> None:
-        """Restrict the following graphs to the layers of `window`. None restores all layers."""
-        if window is not self._window:
-            self._window = window
-            # A window drops the MTP head's hidden states, so disable that output, or llama.cpp would abort.
-            if self._layers.slice.has_mtp:
-                lc.llama_set_embeddings_nextn(self.context, window is None, False)
-            # Force a new graph by changing the layer offset: llama.cpp reuses a graph only if the offset is the same.
-            # The change has no other effect, because only an MTP context uses the offset.
-            self._window_changes += 1
-            lc.llama_set_nextn_layer_offset(self.context, self._window_changes)
-
-    def run_window(
-        self, window: GraphWindow, sequence: int, position: int, ids: list[int], hidden: NDArray[np.float32] | None
-    ) -> NDArray[np.float32]:
-        """Run one batch of a sequence through only the layers of `window`. Hidden states have one row per token.
-
-        Raises:
-            BadInput: these layers cannot run alone. The sequence must then be discarded.
-        """
-        layers, count = self._layers, len(ids)
-        self.use_window(window)
-        if window.has_entry:
-            window.input[:count] = hidden
-        elif self._cut:
-            self._cut.feed(0, ids, hidden)
-        if self._rope:
-            self._rope.feed(list(rope_positions((), position, count)))
-        ends_slice = not (window.has_exit or layers.is_last)
-        self._batch.clear()
-        self._batch.add(
-            sequence,
-            position,
-            ids if layers.slice.has_vocabulary else [0] * count,
-            count * (ends_slice and self._computes_logits),
-        )
-        self._compute(self._batch.fields)
-        outputs = np.empty((count, window.output_width), np.float32)
-        window.finish(outputs)
-        if ends_slice:
-            self._read(0, outputs)
-        return outputs
-
-    def run(
-        self,
-        sequences: Sequence[int],
-        positions: Sequence[int],
-        tokens: NDArray[np.int32],
-        hidden: NDArray[np.float32] | None = None,
-        logits: Logits = "last",
-        images: ImageBatch | None = None,
-        counts: Sequence[int] = (),
-    ) -> NDArray[np.float32]:
-        """Append a row of `tokens` to each of `sequences`, which have `positions` tokens so far.
-
-        Args:
-            sequences: llama.cpp's sequence ids, all different.
-            positions: the position of each row's first token.
-            tokens: (rows, length). Some architectures read them in later stages too.
-            hidden: (rows, length, `input_width`), except on the first stage.
-            logits: ignored except on the last stage.
-            images: None if no row's session has an image.
-            counts: each row's number of tokens, if the rest is padding. Only for attention layers, without logits.
-
-        Returns:
-            Hidden states of shape (rows, length, `output_width`). The last stage returns logits of shape
-            (n, `vocab_size`) instead, where n is rows, rows × length or 0, depending on `logits`.
-
-        Raises:
-            ProtocolError: a token id, an image or the shape of `hidden` does not fit the model.
-            CacheFull: the KV cache is full. Some rows may already have been appended.
-        """
-        layers, (rows, length) = self._layers, tokens.shape
-        self.use_window(None)
-        ids: list[list[int]] = tokens.tolist()
-        parts = self._image_parts(images, positions, ids) if images else []
-        if min(map(min, ids)) < 0 or max(map(max, ids)) >= self._vocab_size:
-            raise ProtocolError("a token id outside the vocabulary", expected=f"one below {self._vocab_size}")
-        expected = None if layers.is_first else (rows, length, self._input_width)
-        if (shape := None if hidden is None else hidden.shape) != expected:
-            raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
-        kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
-        result = (np.zeros if counts else np.empty)((rows, kept, self._result_width), np.float32)
-        most = self._most_logit_rows if layers.is_last and logits == "all" else self._most_tokens
-        batches = (
-            self._image_micro_batches(parts, positions, length)
-            if any(parts)
-            else self._micro_batches(sequences, length, most)
-        )
-        states: list[NDArray[np.float32]] = []
-        for chosen, begin, end, part in batches:
-            first_kept = max(begin, length - kept)
-            place = first_kept - (length - kept)
-            ends = {
-                row: min(end, counts[row]) if counts else end for row in chosen if not counts or counts[row] > begin
-            }
-            if not ends:
-                continue
-            self._batch.clear()
-            for row, stop in ends.items():
-                if self._cut:
-                    own = None if hidden is None else hidden[row, begin:stop]
-                    self._cut.feed(self._batch.size, ids[row][begin:stop], own)
-                own_ids = ids[row][begin:stop] if layers.slice.has_vocabulary else [0] * (stop - begin)
-                outputs = max(stop - first_kept, 0) * self._computes_logits
-                self._batch.add(sequences[row], positions[row] + begin, own_ids, outputs)
-            if self._rope:
-                spans = (
-                    (images.by_row[row] if images else (), positions[row] + begin, ends[row] - begin) for row in ends
-                )
-                self._rope.feed([each for span in spans for each in rope_positions(*span)])
-            if images and part:
-                self._compute_image(part, positions[chosen[0]] + begin, images)
-            else:
-                self._compute(self._batch.fields)
-            first = 0
-            for row, stop in ends.items():
-                if (count := stop - first_kept) > 0:
-                    self._read(first, result[row, place : place + count])
-                    first += count
-            if layers.slice.has_mtp and rows == 1:
-                shape = end - begin, layers.final_width
-                states.append(copy_of_floats(lc.llama_get_embeddings_nextn(self.context), shape))
-        self.final_states = np.concatenate(states) if states else None
-        return result.reshape(-1, self._vocab_size) if layers.is_last else result
-
-    def _micro_batches(self, sequences: Sequence[int], length: int, most_tokens: int) -> Iterator[_MicroBatch]:
-        """Split a step into micro-batches that llama.cpp computes with one graph each, without reordering rows."""
-        if length == 1:
-            most_tokens = min(most_tokens, self._layers.max_decode_rows or most_tokens)
-        groups: list[list[int]] = []
-        for row in sorted(range(len(sequences)), key=sequences.__getitem__):
-            fits = groups and not self.keeps_rows_apart and (len(groups[-1]) + 1) * length <= most_tokens
-            if fits and (self._takes_any_order or sequences[groups[-1][-1]] + 1 == sequences[row]):
-                groups[-1].append(row)
-            else:
-                groups.append([row])
-        for group in groups:
-            for begin in range(0, length, most_tokens):
-                yield group, begin, min(begin + most_tokens, length), None
-
-    def _image_parts(self, images: ImageBatch, positions: Sequence[int], ids: list[list[int]]) -> list[list[RunPart]]:
-        """Return the spans of image tokens in each row, and replace their ids in `ids` with placeholder tokens."""
-        if not self._takes_images:
-            raise ProtocolError("a session with images", expected="none in a placement without a vision encoder")
-        found: list[list[RunPart]] = []
-        for own, position, row in zip(images.by_row, positions, ids, strict=True):
-            found.append(list(run_parts(own, position, len(row))))
-            for part in found[-1]:
-                run, first = part.run, part.position - position
-                if run.is_bidirectional and not run.tokens - part.skipped == part.count <= self._most_tokens:
-                    raise ProtocolError(
-                        f"a step with {part.count} of an image's {run.tokens} bidirectional tokens",
-                        expected=f"all of them, and at most {self._most_tokens}",
-                    )
-                row[first : first + part.count] = [run.token_id] * part.count
-        return found
-
-    def _image_micro_batches(
-        self, parts: Sequence[Sequence[RunPart]], positions: Sequence[int], length: int
-    ) -> Iterator[_MicroBatch]:
-        """Yield single-row micro-batches of either text or an image: not all architectures can mix the two."""
-        for row, (own, position) in enumerate(zip(parts, positions, strict=True)):
-            starts = {part.position - position: part for part in own}
-            edges = sorted({0, length, *starts, *(start + part.count for start, part in starts.items())})
-            for first, last in pairwise(edges):
-                for begin in range(first, last, self._most_tokens):
-                    yield [row], begin, min(begin + self._most_tokens, last), starts.get(first)
-
-    def _compute_image(self, part: RunPart, position: int, images: ImageBatch) -> None:
-        """Compute the batch that begins at `position` from image features instead of token ids.
-
-        Later stages also submit features, because some layers treat them differently from tokens.
-        """
-        model, count = self._layers.model, self._batch.size
-        features = np.zeros((count, lc.llama_model_n_embd_inp(model)), np.float32)
-        if self._layers.is_first:
-            first = part.feature_row + position - part.position
-            given = images.features.get(part.digest, features[:0])[first : first + count]
-            if given.shape != features.shape:
-                raise ProtocolError(f"features of shape {given.shape}", expected=str(features.shape))
-            features[:] = given
-        elif self._cut:
-            self._cut.feed_entry(features, lc.llama_model_n_embd(model))
-        lc.llama_set_causal_attn(self.context, not part.run.is_bidirectional)
-        try:
-            self._compute(self._batch.with_features(features))
-        finally:
-            lc.llama_set_causal_attn(self.context, True)
-
-    def _compute(self, batch: Any) -> None:
-        size = self._batch.size
-        self._kept_batch.adopt(self._batch.sequences)
-        code = lc.llama_decode(self.context, batch)
-        if code == _NO_SLOT:
-            raise CacheFull(f"llama.cpp has no room for {size} more tokens in its KV cache")
-        if code:
-            raise failure(f"llama.cpp failed to compute a batch of {size} tokens", decode_error(code))
-        lc.llama_synchronize(self.context)
-        check_results()
-        self._hook.check()
-        if self._rope:
-            self._rope.check()
-        if self._cut and not (self._window and self._window.has_exit):
-            self._cut.finish(size)
-
-    def _read(self, first: int, rows: NDArray[np.float32]) -> None:
-        """Fill `rows` with the latest micro-batch's hidden states or logits, from its row `first` on."""
-        if self._cut and not self._layers.is_last:
-            self._cut.read(first, rows)
-            return
-        size_bytes = (first + len(rows)) * self._padded_vocab_size * rows.itemsize
-        logits = memory_at(ctypes.addressof(lc.llama_get_logits(self.context).contents), size_bytes)
-        rows[:] = np.frombuffer(logits, np.float32).reshape(-1, self._padded_vocab_size)[first:, : self._vocab_size]
-
-
-class TokenBatch:
-    """A `llama_batch` that is filled from Python lists.
-
-    NumPy would be slower: after a step, the processor's caches are cold, and each NumPy call takes 10 µs.
-    """
-
-    def __init__(self, most_tokens: int) -> None:
-        self._ids, self._positions, self._sequences = ((ctypes.c_int32 * most_tokens)() for _ in range(3))
-        self._has_logits = (ctypes.c_int8 * most_tokens)()
-        first, pointer = ctypes.addressof(self._sequences), ctypes.POINTER(ctypes.c_int32)
-        lists = (ctypes.c_void_p * most_tokens)(*range(first, first + ctypes.sizeof(self._sequences), 4))
-        self.fields = lc.llama_batch(
-            token=self._ids,
-            pos=self._positions,
-            n_seq_id=(ctypes.c_int32 * most_tokens)(*[1] * most_tokens),
-            seq_id=ctypes.cast(lists, ctypes.POINTER(pointer)),
-            logits=self._has_logits,
-        )
-
-    @property
-    def size(self) -> int:
-        return self.fields.n_tokens
-
-    @property
-    def sequences(self) -> list[int]:
-        return self._sequences[: self.size]
-
-    def clear(self) -> None:
-        self.fields.n_tokens = 0
-
-    def add(self, sequence: int, position: int, ids: list[int], with_logits: int) -> None:
-        """Append tokens of one sequence. The last `with_logits` of them get logits."""
-        place, count = slice(self.size, self.size + len(ids)), len(ids)
-        self._ids[place], self._sequences[place] = ids, [sequence] * count
-        self._positions[place] = range(position, position + count)
-        self._has_logits[place] = [0] * (count - with_logits) + [1] * with_logits
-        self.fields.n_tokens += count
-
-    def with_features(self, features: NDArray[np.float32]) -> Any:
-        """Return a `llama_batch` with `features` in place of the token ids.
-
-        The positions are repeated, because with M-RoPE llama.cpp reads four coordinates for each token.
-        """
-        fields, size = self.fields, self.size
-        return lc.llama_batch(
-            n_tokens=size,
-            embd=features.ctypes.data_as(ctypes.POINTER(ctypes.c_float)),
-            pos=(ctypes.c_int32 * (SECTIONS * size))(*self._positions[:size] * SECTIONS),
-            n_seq_id=fields.n_seq_id,
-            seq_id=fields.seq_id,
-            logits=fields.logits,
-        )

@@ -26,9 +26,10 @@ from typing import Any
 
 import numpy as np
 
-from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import ggml_function, lc
 from meshinfer.engine.llama.loading import cuts
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.models.formats.gguf import GgufHeader, read_header
 from meshinfer.models.formats.gguf_architectures import GGUF_EMBEDDERS, NOT_TEXT, VERDICTS_FILE, Verdict
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST

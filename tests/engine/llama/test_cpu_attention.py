@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from meshinfer.engine.llama import layer_range
+from meshinfer.engine.llama import layer_range, range_context
 from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.graphs import cpu_attention
 from meshinfer.engine.llama.library import logged_lines
@@ -58,7 +58,7 @@ def test_copies_change_neither_results_nor_memory(
     def counted(*arguments: Any) -> None:
         copies.append(cpu_attention.copy_by_head(*arguments))
 
-    monkeypatch.setattr(layer_range, "copy_by_head", counted)
+    monkeypatch.setattr(range_context, "copy_by_head", counted)
     results, buffers = run(tmp_path, layers, kv_format)
     assert buffers
     assert not any(copies)

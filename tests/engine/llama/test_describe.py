@@ -22,10 +22,11 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
+from meshinfer.engine.llama.layer_range import LayerRange, load_range
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.loading import describe as describing
 from meshinfer.engine.llama.loading.describe import card_of, describe
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST, UNUSED

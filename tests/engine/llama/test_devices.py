@@ -34,7 +34,8 @@ print(json.dumps(lines))
 RUN = """
 import json, pathlib, sys
 import numpy as np
-from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.engine.llama.library import lc
 from meshinfer.topology.placement import DeviceLayers, Offload
 def logits(*stages):

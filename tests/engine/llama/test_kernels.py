@@ -13,11 +13,12 @@ from meshinfer.engine.llama.context import logged_buffer_bytes
 from meshinfer.engine.llama.cpu.check import TOLERANCE, TrialGraph, trial_errors
 from meshinfer.engine.llama.cpu.library import loaded_kernels
 from meshinfer.engine.llama.cpu.weights import KernelChoice
-from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc, logged_lines
 from meshinfer.engine.llama.loading import cuts
 from meshinfer.engine.llama.machine import tuning
 from meshinfer.engine.llama.machine.random_model import TYPES
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.models.formats.gguf_architectures import VERDICTS
 from meshinfer.topology.placement import Offload

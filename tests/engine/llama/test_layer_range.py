@@ -19,9 +19,10 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel, ProtocolError
 from meshinfer.engine.llama import layer_range
 from meshinfer.engine.llama.graphs import graph_cut
-from meshinfer.engine.llama.layer_range import CacheFull, Logits, RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.loading import cuts, slices
+from meshinfer.engine.llama.range_context import CacheFull, Logits, RangeContext
 from meshinfer.models.formats.gguf import read_header, read_model_header, stored_gguf, stored_gguf_names
 from meshinfer.models.stored_pieces import StoredRanges
 from meshinfer.topology.placement import NO_OFFLOAD, Offload

@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import BadInput
-from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.machine import speed
 from meshinfer.engine.llama.machine.random_model import TYPES, RandomModel, recurrent, transformer
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.engine.repeat import Times
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.speed import RECURRENCES, NodeSpeed

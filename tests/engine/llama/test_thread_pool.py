@@ -27,7 +27,8 @@ int pthread_create(void *thread, void *attributes, void *function, void *argumen
 """
 STEPS = """
 import ctypes, pathlib, numpy as np
-from meshinfer.engine.llama.layer_range import RangeContext, lc, load_range
+from meshinfer.engine.llama.layer_range import lc, load_range
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.engine.llama.library import ggml_function
 from meshinfer.engine.llama.machine.random_model import Q8_0, LayerShape, transformer
 from meshinfer.models.formats.gguf import stored_gguf_names

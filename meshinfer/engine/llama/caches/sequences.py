@@ -22,8 +22,8 @@ from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.caches.state_format import State
 from meshinfer.engine.llama.context import Context
-from meshinfer.engine.llama.layer_range import ImageBatch, Logits
 from meshinfer.engine.llama.library import failure
+from meshinfer.engine.llama.range_context import ImageBatch, Logits
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -17,9 +17,10 @@ from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.context import logged_buffer_bytes, step_threads
 from meshinfer.engine.llama.ggml import GgmlTensor
 from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphHook, drop_nodes
-from meshinfer.engine.llama.layer_range import LayerRange, TokenBatch
+from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
 from meshinfer.engine.llama.loading.slice_file import read_stored
+from meshinfer.engine.llama.range_context import TokenBatch
 from meshinfer.models.formats.gguf import GgufTensor
 from meshinfer.models.formats.gguf_mtp import own_mixer
 from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS

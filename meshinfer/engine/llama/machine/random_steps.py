@@ -11,10 +11,11 @@ import numpy as np
 
 from meshinfer.base.units import GIB
 from meshinfer.engine.llama.cpu.weights import KernelChoice
-from meshinfer.engine.llama.layer_range import LayerRange, RangeContext, load_range
+from meshinfer.engine.llama.layer_range import LayerRange, load_range
 from meshinfer.engine.llama.library import failure, lc
 from meshinfer.engine.llama.machine.random_model import RandomModel
 from meshinfer.engine.llama.machine.threads import ThreadCounts
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.models.formats.gguf import stored_gguf_names
 from meshinfer.system.files import temporary_directory
 from meshinfer.topology.devices import CPU_DEVICE

@@ -9,9 +9,10 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.machine.random_model import TYPES, transformer
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.engine.trial import DECODE_TOKENS, PROMPT_TOKENS, compare_with_cpu
 from meshinfer.models.formats.gguf import stored_gguf_names
 from meshinfer.system.files import temporary_directory

@@ -15,9 +15,10 @@ import numpy as np
 import pytest
 
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
-from meshinfer.engine.llama.layer_range import RangeContext, load_range
+from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.loading.cuts import legal_cuts
+from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.engine.mlx.distributed.activations import decode_activations, encode_activations
 from meshinfer.engine.mlx.distributed.buffers import from_bytes
 from meshinfer.engine.mlx.loading.loader import load_seat
