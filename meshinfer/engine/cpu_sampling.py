@@ -16,13 +16,15 @@ the whole vocabulary.
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.engine.interface import Array, Sample, SampleInput, needs_history
+from meshinfer.engine.interface import Sample, SampleInput, needs_history
 from meshinfer.engine.sampling_filters import Row, latest, token_flags, weigh, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 
@@ -31,24 +33,13 @@ BLOCK = 256
 
 A size near the square root of most vocabulary sizes needs the fewest random numbers.
 """
+_NOISE_TOKENS = 8
+"""Noise is drawn for this many tokens at once, because NumPy's calls cost more than their arithmetic."""
+_NEGLIGIBLE_WEIGHT = 1e-12
+"""Tokens this much less likely than the likeliest are left out. Together they weigh less than a float32's rounding."""
+_MASK_VALUES = np.array([-np.inf, 0], np.float32)
 _THREEFRY_ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
 _THREEFRY_PARITY = 0x1BD11BDA
-
-
-class NumpySampler:
-    """An `engine.interface.Sampler` that samples on the CPU with `sample_rows`."""
-
-    waits_for_device = False
-
-    def sample(
-        self,
-        logits: Array,
-        inputs: Sequence[SampleInput],
-        vocab_size: int,
-        meanwhile: Callable[[Array], None] | None = None,
-    ) -> list[Sample]:
-        del meanwhile
-        return sample_rows(np.asarray(logits, np.float32), inputs, vocab_size)
 
 
 def sample_rows(logits: Row, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> list[Sample]:
@@ -61,15 +52,30 @@ def sample_rows(logits: Row, inputs: Sequence[SampleInput], vocab_size: int | No
         MeshinferError: the logits contain NaN or infinity.
     """
     size = checked_size(logits.shape, inputs, vocab_size)
-    rows = [_penalised(each, logits[index, :size]) for index, each in enumerate(inputs)]
-    likeliest = [int(row.argmax()) for row in rows]  # argmax returns the index of a NaN if there is one
+    return sample_with([RowSampler(each, size) for each in inputs], logits)
+
+
+def sample_with(
+    samplers: Sequence[RowSampler],
+    rows: Sequence[Row] | Row,
+    maxima: Row | None = None,
+    go_on: Callable[[list[int]], None] | None = None,
+) -> list[Sample]:
+    """Sample as `sample_rows` does, with prepared samplers.
+
+    Args:
+        samplers: one for each row.
+        rows: the logits.
+        maxima: the maximum of each row's whole blocks, if a GPU has computed them.
+        go_on: called with the tokens as soon as they are known, unless one is a stop token. It may overwrite `rows`.
+    """
+    picks = [each.pick(rows[at], None if maxima is None else maxima[at]) for at, each in enumerate(samplers)]
     # Fail on NaN or infinite logits (float16 overflow), which would otherwise yield an arbitrary token.
-    if broken := [index for index, token in enumerate(likeliest) if not np.isfinite(rows[index][token])]:
+    if broken := [at for at, token in enumerate(picks) if token < 0]:
         raise not_numbers(broken)
-    return [
-        Sample(token) if each.is_plain else _sample(each, row)
-        for each, row, token in zip(inputs, rows, likeliest, strict=True)
-    ]
+    if go_on and not any(token in each.given.stop_token_ids for each, token in zip(samplers, picks, strict=True)):
+        go_on(picks)
+    return [each.with_logprobs(token) for each, token in zip(samplers, picks, strict=True)]
 
 
 def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:
@@ -125,29 +131,138 @@ def _blocks(size: int) -> int:
     return -(-size // BLOCK)
 
 
-def uniform_noise(key: int, count: int) -> Row:
-    """Reproduce the output of `mx.random.uniform` for `key`. NumPy lacks its generator (Threefry-2x32, 20 rounds).
+def uniform_noise(keys: Sequence[int], count: int) -> Row:
+    """Reproduce `mx.random.uniform`, with one row for each key. NumPy lacks its generator (Threefry-2x32, 20 rounds).
 
     GPUs sample with MLX's generator. Matching it keeps a session's tokens the same if a failover changes the engine.
     """
     half = (count + 1) // 2
     counters = np.arange(2 * half, dtype=np.uint32)
     counters[count:] = 0
-    high, low = divmod(key, 2**32)
-    keys = (high, low, high ^ low ^ _THREEFRY_PARITY)
-    one, two = counters[:half], counters[half:]
-    one += np.uint32(high)
-    two += np.uint32(low)
+    high, low = np.array([divmod(key, 2**32) for key in keys], np.uint32).T[:, :, None]
+    schedule = (high, low, high ^ low ^ _THREEFRY_PARITY)
+    one, two = counters[:half] + high, counters[half:] + low
     for group in range(5):
         for bits in _THREEFRY_ROTATIONS[group % 2]:
             one += two
             np.bitwise_xor(two << bits | two >> 32 - bits, one, out=two)
-        one += np.uint32(keys[(group + 1) % 3])
-        two += np.uint32((keys[(group + 2) % 3] + group + 1) % 2**32)
-    return np.minimum(counters[:count].astype(np.float32) / np.float32(2**32), np.float32(1 - 2**-24))
+        one += schedule[(group + 1) % 3]
+        two += schedule[(group + 2) % 3] + np.uint32(group + 1)
+    integers = np.concatenate((one, two), axis=1)[:, :count]
+    return np.minimum(integers.astype(np.float32) / np.float32(2**32), np.float32(1 - 2**-24))
+
+
+@lru_cache(maxsize=256)
+def _exponential_noise(seed: int, first: int, count: int) -> Row:
+    """The noise of `_NOISE_TOKENS` tokens from index `first` on."""
+    uniform = uniform_noise([token_seed(seed, first + later) for later in range(_NOISE_TOKENS)], count)
+    return -np.log(np.maximum(uniform, np.finfo(np.float32).tiny))
 
 
 # --- one row --------------------------------------------------------------------------------------
+
+
+class RowSampler:
+    """Samples one token. The constructor does all work that needs no logits, so it can run while a GPU computes them."""
+
+    def __init__(self, given: SampleInput, size: int) -> None:
+        self.given, self._size, settings = given, size, given.sampling
+        self._scored: Row | None = None
+        """The logits for the log-probabilities."""
+        later = given.index % _NOISE_TOKENS
+        self._noise = (
+            None
+            if given.is_greedy
+            else _exponential_noise(settings.seed, given.index - later, noise_count(size))[later]
+        )
+        self._repeated = self._answer = self._dry = self._grammar = None
+        if settings.repetition_penalty not in (0, 1):
+            self._repeated = _distinct_ids(latest(given.seen, settings.penalty_last_n), size)
+        if settings.presence_penalty or settings.frequency_penalty:
+            self._answer = np.asarray(latest(given.seen[given.prompt_tokens :], settings.penalty_last_n), np.intp)
+        if settings.dry_multiplier:
+            self._dry = with_dry_penalty(settings, given.seen, np.zeros(size, np.float32))
+        if given.allowed is not None:
+            self._grammar = _MASK_VALUES.take(token_flags(given.allowed, size))
+        self._stops = [token for token in given.stop_token_ids if token < size] * (given.index < settings.min_tokens)
+        """The stop tokens, while `min_tokens` forbids them."""
+
+    def pick(self, logits: Row, known_maxima: Row | None) -> int:
+        """The token, or -1 if the logits are not finite."""
+        row = self._penalised(logits := logits[: self._size])
+        maxima = _block_maxima(row, known_maxima if row is logits else None)
+        if not math.isfinite(maxima.max()):
+            return -1
+        if self._dry is not None:
+            row = row + self._dry
+        if self.given.wants_logprobs:
+            self._scored = row.copy() if row is logits else row
+        if self._grammar is not None:
+            row = row + self._grammar
+        if self._dry is not None or self._grammar is not None:
+            maxima = _block_maxima(row)
+        return self._choose(row, maxima)
+
+    def with_logprobs(self, token: int) -> Sample:
+        if (row := self._scored) is None:
+            return Sample(token)
+        maxima = _block_maxima(row)
+        highest = maxima.max()
+        weights = row - highest
+        total = highest + np.log(np.exp(weights, out=weights).sum())
+
+        def logprob(index: int) -> float:
+            return max(float(row[index] - total), LOWEST_LOGPROB)
+
+        likeliest: list[int] = []
+        if count := min(self.given.sampling.top_logprobs, len(row)):
+            ids = (_best_blocks(maxima, count)[:, None] * BLOCK + np.arange(BLOCK)).ravel()
+            ids = ids[ids < len(row)]
+            likeliest = ids[np.argpartition(row[ids], -count)[-count:]].tolist()
+        top = sorted(((index, logprob(index)) for index in likeliest), key=lambda entry: (-entry[1], entry[0]))
+        return Sample(token, logprob(token), tuple(top))
+
+    def _penalised(self, row: Row) -> Row:
+        """The logits after bias and penalties."""
+        settings, repeated, answer = self.given.sampling, self._repeated, self._answer
+        if not settings.logit_bias and repeated is None and answer is None:
+            return row
+        row = row.copy()
+        for token, bias in dict(settings.logit_bias).items():
+            row[token] += np.float32(bias)
+        if repeated is not None:
+            penalty, values = np.float32(settings.repetition_penalty), row[repeated]
+            with np.errstate(
+                over="ignore", divide="ignore", invalid="ignore"
+            ):  # the caller checks for non-finite logits
+                row[repeated] = np.where(values < 0, values * penalty, values / penalty)
+        if answer is not None:
+            row[answer] -= np.float32(settings.presence_penalty)
+            np.subtract.at(row, answer, np.float32(settings.frequency_penalty))
+        return row
+
+    def _choose(self, row: Row, maxima: Row) -> int:
+        """Choose among the blocks that can matter, because filtering all of 248,000 logits takes milliseconds."""
+        given, noise, stops = self.given, self._noise, self._stops
+        if stops:
+            going_on = maxima.copy()
+            blocks = np.array(sorted({token // BLOCK for token in stops}))
+            going_on[blocks] = _logits_of(row, blocks, stops).max(axis=1)
+            # Ignore `min_tokens` if a finished grammar allows only stop tokens.
+            maxima, stops = (going_on, stops) if going_on.max() > -np.inf else (maxima, [])
+        takes_likeliest = given.is_greedy and not given.may_exclude_likeliest
+        blocks = maxima.argmax(keepdims=True) if takes_likeliest else _candidate_blocks(given.sampling, maxima, noise)
+        weights = logits = _logits_of(row, blocks, stops)
+        if not takes_likeliest:
+            weights = np.zeros_like(logits)
+            weigh(given.sampling, given.index, logits.reshape(-1), weights.reshape(-1))
+        if noise is None:
+            place, within = divmod(int(weights.argmax()), BLOCK)
+            return int(blocks[place]) * BLOCK + within
+        # Gumbel-max sampling: the argmax of weight / exponential noise picks each entry in proportion to its weight. Unlike
+        # inverse-CDF sampling, it gives the same token on devices whose logits differ in the last bits.
+        place = (weights.sum(axis=1) / noise[blocks]).argmax()
+        return int(blocks[place]) * BLOCK + int((weights[place] / noise[-BLOCK:]).argmax())
 
 
 def _distinct_ids(ids: Sequence[int], vocab_size: int) -> NDArray[np.intp]:
@@ -157,86 +272,49 @@ def _distinct_ids(ids: Sequence[int], vocab_size: int) -> NDArray[np.intp]:
     return np.flatnonzero(occurs)
 
 
-def _penalised(given: SampleInput, row: Row) -> Row:
-    """The logits after bias and penalties."""
-    settings = given.sampling
-    if not (settings.logit_bias or needs_history(settings)):
-        return row
-    row = row.copy()
-    for token, bias in dict(settings.logit_bias).items():
-        row[token] += np.float32(bias)
-    if settings.repetition_penalty not in (0, 1):
-        seen = _distinct_ids(latest(given.seen, settings.penalty_last_n), len(row))
-        penalty = np.float32(settings.repetition_penalty)
-        with np.errstate(over="ignore", divide="ignore", invalid="ignore"):  # the caller checks for non-finite logits
-            row[seen] = np.where(row[seen] < 0, row[seen] * penalty, row[seen] / penalty)
-    if settings.presence_penalty or settings.frequency_penalty:
-        answer = np.asarray(latest(given.seen[given.prompt_tokens :], settings.penalty_last_n), np.intp)
-        row[answer] -= np.float32(settings.presence_penalty)
-        np.subtract.at(row, answer, np.float32(settings.frequency_penalty))
-    return row
+def _block_maxima(row: Row, known: Row | None = None) -> Row:
+    """The maximum of each block, or NaN if it has one. `known` has those of the first blocks."""
+    if known is None:
+        return np.maximum.reduceat(row, np.arange(0, len(row), BLOCK))
+    whole = min(len(known), len(row) // BLOCK)
+    return np.append(known[:whole], _block_maxima(row[whole * BLOCK :])) if whole * BLOCK < len(row) else known[:whole]
 
 
-def _sample(given: SampleInput, row: Row) -> Sample:
-    row = with_dry_penalty(given.sampling, given.seen, row)
-    return _with_logprobs(given, _pick(given, _candidates(given, row)), row)
+def _logits_of(row: Row, blocks: NDArray[np.intp], excluded: Sequence[int]) -> Row:
+    """A copy of ascending `blocks`, as [blocks, BLOCK]. `excluded` tokens and those beyond the row get minus infinity."""
+    whole, rest = divmod(len(row), BLOCK)
+    table = row[: whole * BLOCK].reshape(whole, BLOCK)
+    if blocks[-1] < whole:
+        logits = table[blocks]
+    else:
+        logits = np.full((len(blocks), BLOCK), -np.inf, np.float32)
+        logits[:-1], logits[-1, :rest] = table[blocks[:-1]], row[whole * BLOCK :]
+    for token in excluded:
+        if (place := blocks.searchsorted(token // BLOCK)) < len(blocks) and blocks[place] == token // BLOCK:
+            logits[place, token % BLOCK] = -np.inf
+    return logits
 
 
-def _candidates(given: SampleInput, row: Row) -> Row:
-    """The logits, with minus infinity for tokens that the grammar or `min_tokens` forbids at this position."""
-    if given.allowed is not None:
-        row = np.where(token_flags(given.allowed, len(row)), row, np.float32(-np.inf))
-    if given.index < given.sampling.min_tokens:
-        going_on = row.copy()
-        going_on[[token for token in given.stop_token_ids if token < len(row)]] = -np.inf
-        if np.isfinite(going_on.max()):  # ignore `min_tokens` if a finished grammar allows only stop tokens
-            return going_on
-    return row
+def _best_blocks(maxima: Row, count: int) -> NDArray[np.intp]:
+    """The blocks that can contain one of the `count` likeliest tokens."""
+    count = min(count, len(maxima))
+    return (maxima >= np.partition(maxima, -count)[-count]).nonzero()[0]
 
 
-def _pick(given: SampleInput, row: Row) -> int:
-    if given.is_greedy and not given.may_exclude_likeliest:
-        return int(row.argmax())
-    blocks, logits = _candidate_blocks(given.sampling, row)
-    weights = np.zeros((len(blocks), BLOCK), np.float32)
-    weigh(given.sampling, given.index, logits, weights.reshape(-1)[: len(logits)])
-    if given.is_greedy:
-        place, within = divmod(int(weights.argmax()), BLOCK)
-        return int(blocks[place]) * BLOCK + within
-    # Gumbel-max sampling: the argmax of weight / exponential noise picks each entry in proportion to its weight. Unlike
-    # inverse-CDF sampling, it gives the same token on devices whose logits differ in the last bits.
-    noise = uniform_noise(token_seed(given.sampling.seed, given.index), noise_count(len(row)))
-    exponential = -np.log(np.maximum(noise, np.finfo(np.float32).tiny))
-    place = int((weights.sum(axis=1) / exponential[blocks]).argmax())
-    return int(blocks[place]) * BLOCK + int((weights[place] / exponential[-BLOCK:]).argmax())
-
-
-def _candidate_blocks(settings: Sampling, row: Row) -> tuple[NDArray[np.intp], Row]:
-    """The vocabulary blocks that can contain a top-k token, and their logits.
-
-    This preselection saves time, because filtering all of 248,000 logits takes several milliseconds.
-    """
-    count = _blocks(len(row))
-    if not 0 < settings.top_k < count // 4 or settings.top_n_sigma > 0:  # top-n-sigma needs the deviation of all logits
-        return np.arange(count), row
-    maxima = np.maximum.reduceat(row, np.arange(0, len(row), BLOCK))
-    blocks = np.flatnonzero((maxima >= np.partition(maxima, -settings.top_k)[-settings.top_k]) & (maxima > -np.inf))
-    if not len(blocks):
-        return np.arange(count), row
-    ids = (blocks[:, None] * BLOCK + np.arange(BLOCK)).ravel()
-    return blocks, row[ids[ids < len(row)]]
-
-
-def _with_logprobs(given: SampleInput, token: int, row: Row) -> Sample:
-    if not given.wants_logprobs:
-        return Sample(token)
-    highest = row.max()
-    total = highest + np.log(np.exp(row - highest).sum())
-
-    def logprob(index: int) -> float:
-        return max(float(row[index] - total), LOWEST_LOGPROB)
-
-    count = min(given.sampling.top_logprobs, len(row))
-    likeliest: list[int] = np.argpartition(row, -count)[-count:].tolist() if count else []
-    top = sorted(((index, logprob(index)) for index in likeliest), key=lambda entry: (-entry[1], entry[0]))
-    return Sample(token, logprob(token), tuple(top))
+def _candidate_blocks(settings: Sampling, maxima: Row, noise: Row | None) -> NDArray[np.intp]:
+    """The blocks whose tokens can be chosen, or can change which tokens the filters keep."""
+    highest = maxima.max()
+    if settings.top_n_sigma > 0 or highest == -np.inf:  # top-n-sigma needs the deviation of all logits
+        return np.arange(len(maxima))
+    if 0 < settings.top_k < len(maxima) // 4:
+        blocks = _best_blocks(maxima, settings.top_k)
+        return blocks if len(blocks) == settings.top_k else blocks[maxima[blocks] > -np.inf]
+    with np.errstate(over="ignore"):
+        weights = np.exp((maxima - highest) / np.float32(max(settings.temperature or 1, 1e-30)))
+    matters = weights >= _NEGLIGIBLE_WEIGHT
+    has_filters = settings.top_k > 0 or settings.top_p < 1 or settings.typical_p < 1 or settings.xtc_probability > 0
+    if noise is not None and not has_filters:
+        # A block's total weight is between 1 and BLOCK times its maximum, so most blocks cannot win.
+        scores = np.where(weights >= settings.min_p, weights, 0) / noise[:-BLOCK]
+        matters &= (BLOCK * scores >= scores.max()) | (maxima == highest)
+    return matters.nonzero()[0]

@@ -282,6 +282,10 @@ class EngineStage(Protocol):
     """Whether the prefix cache needs snapshots, because some layer in any stage cannot truncate its cache freely."""
     block_format: str = ""
     """Identifies the layout and precision of exported KV blocks, for any layers. Empty if export is unsupported."""
+    is_asynchronous: bool = False
+    """Whether `forward` only submits a step to a GPU. Reading its results, or `wait`, then collects the step."""
+    queues_chunks: bool = False
+    """Whether a prefill chunk may be submitted before the previous one is collected and its blocks are exported."""
     is_rank: bool = False
     """Whether this stage is one rank of a tensor group."""
     leads: bool = True
@@ -318,6 +322,10 @@ class EngineStage(Protocol):
             ProtocolError: the step does not match the KV caches.
         """
         ...
+
+    def wait(self) -> None:
+        """Wait until the latest step is computed. Only a step without results needs this."""
+        return
 
     # Conversion between engine arrays and plain buffers.
 
@@ -385,7 +393,7 @@ class EngineStage(Protocol):
 
         Args:
             source: a detached cache, or the number of a running session, which may be in a batch.
-            length: the number of tokens in `source`.
+            length: the number of tokens in `source`, without those of a later step that is already submitted.
             end: the block's end position, at most `length`.
             with_state: add the recurrent states and sliding windows. `end` is then `length`.
 
@@ -437,13 +445,14 @@ class EngineStage(Protocol):
         """Prepare the expected next decode step. Called while the runner is idle."""
         return
 
-    def run_ahead(self, control: StepControl, tokens: Array) -> bool:
-        """Queue the decode step that follows `control`, using the lazy `tokens` that are still being sampled.
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
+        """Prepare the decode step that follows `control`, on an asynchronous stage with all layers.
 
-        Returns whether the step was queued.
+        Returns a function for the sampler's `go_on`, which submits that step, or None if it cannot run ahead. After that
+        call, the next `forward` is this step, without the rows that have sampled a stop token.
         """
-        del control, tokens
-        return False
+        del control
+        return None
 
     # Tensor parallelism.
 
@@ -607,11 +616,12 @@ class Sampler(Protocol):
         logits: Array,
         inputs: Sequence[SampleInput],
         vocab_size: int,
-        meanwhile: Callable[[Array], None] | None = None,
+        go_on: Callable[[Array], None] | None = None,
     ) -> list[Sample]:
         """Sample a token below `vocab_size` for each row.
 
-        `meanwhile` may be called with the lazy token array while the device still computes it.
+        `go_on` may be called with the tokens as early as possible: while the device still computes them, or else when
+        they are known and none is a stop token.
 
         Raises:
             MeshinferError: the logits of some row are not finite, or an input has ids outside the vocabulary.

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from meshinfer.base.errors import MeshinferError, ProtocolError, Refused
+from meshinfer.base.errors import EngineFault, MeshinferError, OutOfMemory, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
 from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, needs_history
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
@@ -37,6 +37,9 @@ from meshinfer.wire.steps import SampledToken, SessionStart, StepAnswer, StepCon
 
 SendRecord = Callable[[str, RunnerRecord], bool]
 """Sends a record to the origin with this certificate fingerprint. Returns False if that origin is not connected."""
+
+PrepareNext = Callable[[], Callable[[Array], None] | None]
+"""Returns a function that submits the seat's next step, given this step's tokens. None if no step can follow yet."""
 
 _SCORED_AT_ONCE = 4
 """Number of prompt positions whose log-probabilities are computed in one call of the sampler.
@@ -153,7 +156,7 @@ class LastStage:
         control: StepControl,
         token_ids: Sequence[Sequence[int]],
         logits: Array,
-        run_ahead: Callable[[Array], None] | None = None,
+        prepare_next: PrepareNext | None = None,
         check_logits: Callable[[], None] = lambda: None,
     ) -> StepAnswer:
         """Finish a step that has passed all stages, and build the reply for the first stage.
@@ -162,7 +165,7 @@ class LastStage:
             control: the step's control part.
             token_ids: the step's input, one row for each session, with padding.
             logits: [rows, vocabulary] if the step `needs_logits`, else None.
-            run_ahead: on a GPU, called with the not yet evaluated tokens of a decode step, to submit the next step early.
+            prepare_next: called before a decode step's logits are read, unless a session is about to end.
             check_logits: called if sampling fails. It may raise, which interrupts the sessions instead of failing them.
 
         Raises:
@@ -184,6 +187,8 @@ class LastStage:
         if control.scored_ids and not rows[0].failure:
             try:
                 self._score(rows[0].start, control, logits)
+            except EngineFault, OutOfMemory:
+                raise
             except MeshinferError as error:
                 check_logits()
                 rows[0].failure = error
@@ -191,11 +196,14 @@ class LastStage:
             return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
         if control.has_draft_tokens:
             return StepAnswer(tuple(self._verify(rows[0], token_ids[0], logits, check_logits)))
-        goes_on = run_ahead is not None and not control.parts and not all(row.is_at_limit for row in rows)
-        samples = self._sample(rows, logits, run_ahead if goes_on else None)
+        ends = control.parts or any(row.is_at_limit or row.failure for row in rows)
+        go_on = prepare_next() if prepare_next and not ends else None
+        samples = self._sample(rows, logits, go_on)
         if any(isinstance(each, MeshinferError) for each in samples):
             check_logits()
-        return StepAnswer(tuple(self._emit(row, token) for row, token in zip(rows, samples, strict=True)))
+        # A step that runs ahead needs all its rows. The closed channel of a lost origin ends its sessions soon after.
+        pairs = zip(rows, samples, strict=True)
+        return StepAnswer(tuple(self._emit(row, token, needs_origin=go_on is None) for row, token in pairs))
 
     def fail_all(self, code: str, what: str) -> None:
         """Fail every session, and notify its origin."""
@@ -287,11 +295,25 @@ class LastStage:
         return self._sessions[number]
 
     def _sample(
-        self, rows: Sequence[_Session], logits: Array, meanwhile: Callable[[Array], None] | None = None
+        self, rows: Sequence[_Session], logits: Array, go_on: Callable[[Array], None] | None = None
     ) -> list[Sample | MeshinferError]:
+        faults: list[MeshinferError] = []
+
+        def guarded(tokens: Array) -> None:
+            assert go_on
+            try:
+                go_on(tokens)
+            except MeshinferError as error:
+                faults.append(error)
+                raise
+
+        inputs = None
         try:
-            return list(self._sampler.sample(logits, [self._next(row) for row in rows], self._vocab_size, meanwhile))
+            inputs = [self._next(row) for row in rows]
+            return list(self._sampler.sample(logits, inputs, self._vocab_size, go_on and guarded))
         except MeshinferError as error:
+            if faults or (inputs and isinstance(error, EngineFault | OutOfMemory)):
+                raise  # the engine has failed, in this step or the next, and not a session
             if len(rows) == 1:
                 return [error]
         # Some row has NaN logits or a failing grammar. Sample each row alone, so that only that session fails.
@@ -313,7 +335,12 @@ class LastStage:
         self._send(origin, SessionFailed(session_id, error.code, str(error)[:2048]))
 
     def _emit(
-        self, session: _Session, sample: Sample | MeshinferError, drafts: DraftCounts | None = None
+        self,
+        session: _Session,
+        sample: Sample | MeshinferError,
+        drafts: DraftCounts | None = None,
+        *,
+        needs_origin: bool = True,
     ) -> SampledToken:
         start, sample = session.start, session.failure or sample
         if isinstance(sample, MeshinferError):
@@ -341,7 +368,7 @@ class LastStage:
         session.head_drafts = ()
         session.index += 1
         self.tokens += 1
-        was_sent = self._send(start.origin, token)
+        was_sent = self._send(start.origin, token) or not needs_origin
         if finish or not was_sent:
             del self._sessions[start.number]
         if self._grammars is not None and start.has_grammar:

@@ -4,7 +4,7 @@
                               ▲                                                   │
                               └──────────────────────answers──────────────────────┘
 
-Every seat runs its layers (`pipeline.stage`). The first one also carries out the scheduler's actions
+Every seat runs its layers (`pipeline.seat_steps`). The first one also carries out the scheduler's actions
 (`pipeline.scheduling.turns`), and the last one samples (`pipeline.last_stage`). With a single seat one process does all
 of it, and steps and their replies ("answers") are function calls. Everything from other threads arrives through the
 mailbox.
@@ -22,9 +22,8 @@ seat of the next epoch.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from meshinfer.base.errors import ProtocolError, Refused
 from meshinfer.base.threads import pause
@@ -39,15 +38,15 @@ from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.scheduling.scheduler import Scheduler, max_step_tokens
-from meshinfer.pipeline.scheduling.turns import reply_with_layout, submit_ahead, take_turn
+from meshinfer.pipeline.scheduling.turns import reply_with_layout, take_turn
+from meshinfer.pipeline.seat_steps import SeatStep, SeatSteps
 from meshinfer.pipeline.shared_prefill import PrefillWorker
-from meshinfer.pipeline.speculation.mtp import with_draft_tokens
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.transport.arrivals import Arrival
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, Tensor
+from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind
 from meshinfer.wire.prefill import PrefillChunk
 from meshinfer.wire.records import (
     MAX_RECORD_BYTES,
@@ -73,7 +72,7 @@ from meshinfer.wire.runner_control import (
     RunnerMessage,
     StopRunner,
 )
-from meshinfer.wire.steps import DiskRestore, StepAnswer, StepControl
+from meshinfer.wire.steps import StepAnswer, StepControl
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +141,6 @@ class SeatLoop:
         exchange: Callable[..., RankExchange] = RankExchange,
         watch: NanWatch | None = None,
     ) -> None:
-        self._watch = watch
         self._now, self._sleep, self._exchange = progress.clock, sleep, exchange
         self._load = load
         self._stage = stage
@@ -154,11 +152,7 @@ class SeatLoop:
         index, last = load.placement.stage_of(own), len(stages) - 1
         self._is_alone = len(load.placement.seats) == 1
         """Whether this seat is the whole instance, with no other stages or tensor ranks."""
-        self._leads = own == stages[index][0]
-        """Whether this seat sends its stage's output onward. In a tensor group, only the first rank does."""
         self._other_ranks = [other for other in stages[index] if other != own]
-        self._following = stages[index + 1] if self._leads and index < last else ()
-        """The seats of the next stage."""
         stage.set_stage(index, last + 1)
         stage.set_limits(
             max_rows=load.placement.slots,
@@ -167,7 +161,6 @@ class SeatLoop:
             snapshots=load.placement.snapshots,
             draft_tokens=load.placement.context_tokens,
         )
-        self._scheduler = self._new_scheduler() if own == 0 else None
         self._last_stage = (
             LastStage(self._send_record, stage.vocab_size, load.placement.slots, stage.sampler, grammars)
             if own == stages[last][0]
@@ -175,11 +168,11 @@ class SeatLoop:
         )
         self._prefills = PrefillWorker(load, stage, progress, watch)
         self._neighbours = Neighbours(load, mailbox)
+        self._steps = SeatSteps(load, stage, self._neighbours, progress, self._last_stage, watch)
+        self._scheduler = self._steps.scheduler = self._new_scheduler() if own == 0 else None
         stage.set_exchange(None)  # drop the all-reduce exchange of an earlier epoch
         self._origin_channels: dict[str, Channel] = {}
         """Open channels to origins, by the fingerprint of their certificates."""
-        self._held: list[tuple[Channel, RunnerRecord]] | None = None
-        """Tokens and other records for origins, held back so that the step's reply to the first stage is sent first."""
         self._step = 0
         """Number of the last step that arrived."""
         self._early: list[Frame] = []
@@ -203,6 +196,9 @@ class SeatLoop:
         elif self._load.is_standby:
             self._warm_up()
         self._progress.be_idle()
+        return self._serve()
+
+    def _serve(self) -> Rebind:
         try:
             while True:
                 self._work()
@@ -227,8 +223,11 @@ class SeatLoop:
             while handled < MAIL_PER_TURN and (mail := self._next_mail(0 if handled else wait_seconds)):
                 self._handle(mail)
                 handled += 1
+            if scheduler is None or self._prefills.has_work:
+                self._steps.collect()
             if not self._prefills.work(scheduler) and scheduler is not None and scheduler.has_work:
-                take_turn(scheduler, self._stage, self._run_step, self._wait, self._now)
+                collect = partial(self._steps.collect, may_run_ahead=self._is_alone)
+                take_turn(scheduler, self._stage, self._run_step, collect, self._wait, self._now)
         except PipelineBroken as error:
             self._break(error)
         except ProtocolError as error:
@@ -265,6 +264,8 @@ class SeatLoop:
         return mail
 
     def _handle(self, mail: Mail) -> None:
+        if not isinstance(mail, Arrived):
+            self._steps.collect()
         match mail:
             case Opened(channel):
                 self._start(channel)
@@ -360,6 +361,8 @@ class SeatLoop:
 
     def _receive_record(self, channel: Channel, frame: Frame) -> None:
         record = ORIGIN_RECORDS.decode(frame.control, MAX_RECORD_BYTES)
+        if not isinstance(record, OpenSession | CancelSession):  # only these leave the engine alone
+            self._steps.collect()
         if isinstance(record, OpenSession | AskLayout):
             if self._scheduler is None or not self._neighbours.is_complete or self._broken:
                 code = "peer_lost" if self._broken else "refused"
@@ -400,9 +403,8 @@ class SeatLoop:
             raise ProtocolError(f"step {frame.step}", expected=f"step {self._step + 1}")
         self._step = frame.step
         control = decode(StepControl, frame.control, MAX_CONTROL_BYTES[frame.kind])
-        self._begin_step(control)
         tokens, carried = self._stage.accept(control, frame.tensors)
-        self._compute(frame.step, control, tokens, carried, frame.control, frame.tensors[:1])
+        self._run(SeatStep(frame.step, control, tokens, carried, frame.control, frame.tensors[:1]))
 
     def _check_epoch(self, frame: Frame) -> None:
         if frame.epoch != self._load.epoch:
@@ -415,108 +417,24 @@ class SeatLoop:
         # Update the session counts for heartbeats first, because in a tensor group the step may block on a stopped
         # rank.
         self._count_sessions()
-        self._begin_step(control)
         if self._is_alone:
-            self._compute(step, control, tokens, (), b"", ())
+            self._run(SeatStep(step, control, tokens))
         else:
             encoded, tensors = encode(control), () if tokens is None else self._stage.to_tensors([tokens])
             self._neighbours.send_step(
                 self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors)
             )
-            self._compute(step, control, tokens, (), encoded, tensors)
+            self._run(SeatStep(step, control, tokens, (), encoded, tensors))
 
-    def _begin_step(self, control: StepControl) -> None:
-        progress = self._progress
-        if control.recalls or control.restore:
-            self._stage.token_seconds = progress.prompt_seconds / max(1, progress.prompt_tokens)
-        if self._stage.computes(control):
-            progress.begin_step(_tokens_of(control), control.context_tokens, control)
-        else:
-            progress.begin_step(0, control.context_tokens)
-
-    def _compute(
-        self,
-        step: int,
-        control: StepControl,
-        tokens: Array | None,
-        carried: Sequence[Array],
-        encoded: bytes,
-        token_tensor: tuple[Tensor, ...],
-    ) -> None:
-        """Run the layers, and send the activations to the next stage or the reply to the first stage."""
-        with self._neighbours.step():
-            forwarded, outputs = self._stage.step(control, tokens, carried)
-        if forwarded is not control:
-            encoded = encode(forwarded)
-        if not self._leads:
-            pass
-        elif self._last_stage is None:
-            activations = self._stage.to_tensors(outputs, self._load.placement.activations)
-            # Check for NaN only if the batch has no padding, because padded positions may legitimately be NaN.
-            if self._watch and len({count for _, _, count in control.rows}) == 1:
-                self._watch.check(activations, lambda: self._stage.to_tensors(carried))
-            frame = Frame(FrameKind.STEP, self._load.epoch, step, encoded, (*token_tensor, *activations))
-            self._neighbours.send_step(self._following, frame)
-        elif self._scheduler is not None:
-            self._scheduler.answered(step, self._finish(self._last_stage, forwarded, tokens, outputs, carried))
-        else:
-            self._held = []
-            try:
-                answer = self._finish(self._last_stage, forwarded, tokens, outputs, carried)
-                self._neighbours.send_answer(Frame(FrameKind.ANSWER, self._load.epoch, step, encode(answer)))
-            finally:
-                held, self._held = self._held, None
-                for channel, record in held:
-                    send_record(channel, record)
-        self._stage.record()
-        is_decode = control.samples and not control.has_draft_tokens and self._stage.computes(control)
-        self._progress.end_step(decode=is_decode, reads_all_weights=control.samples)
-        if control.restore and not control.restore.collects:
-            self._read_from_disk(control.restore)
-        if self._stage.writer:
-            self._stage.writer.after_step(control)
+    def _run(self, step: SeatStep) -> None:
+        self._steps.run(step)
+        if step.control.restore:  # report the restored KV cache's memory at once
+            self._refreshed_at = 0.0
         self._refresh()
-
-    def _read_from_disk(self, restore: DiskRestore) -> None:
-        """Restore a session's KV cache from disk.
-
-        Each block counts as progress, so a long restore is not taken for a hang.
-        """
-        progress, deadline = self._progress, self._now() + restore.most_seconds
-
-        def goes_on() -> bool:
-            progress.begin_step(0)
-            return self._now() < deadline and self._neighbours.end_of_epoch() is None
-
-        progress.begin_step(0)
-        progress.restoring_bytes = max(1, self._stage.sessions.cache_bytes(max(restore.positions)))
-        self._stage.read_from_disk(restore, goes_on, self._now)
-        progress.be_idle()
-        self._refreshed_at = 0.0
-
-    def _finish(
-        self, last_stage: LastStage, control: StepControl, tokens: Array | None, outputs: Any, carried: Sequence[Array]
-    ) -> StepAnswer:
-        def check_logits() -> None:
-            if self._watch:
-                self._watch.check(self._stage.to_tensors([outputs]), lambda: self._stage.to_tensors(carried))
-
-        run_ahead = (
-            partial(submit_ahead, self._scheduler, self._stage, control) if self._scheduler and self._is_alone else None
-        )
-        answer = last_stage.finish_step(
-            control, [] if tokens is None else tokens.tolist(), outputs, run_ahead, check_logits
-        )
-        answer = with_draft_tokens(answer, control, self._stage, last_stage)
-        self._progress.tokens = last_stage.tokens
-        return answer
 
     def _send_record(self, origin: str, record: RunnerRecord) -> bool:
         channel = self._origin_channels.get(origin)
-        if channel is None or self._held is None:
-            return channel is not None and send_record(channel, record)
-        self._held.append((channel, record))
-        return channel.is_open
+        return channel is not None and self._steps.send_record(channel, record)
 
     # --- ends -----------------------------------------------------------------------------------
 
@@ -553,7 +471,8 @@ class SeatLoop:
                 part.fail_all("peer_lost", why[:2048])
         if self._scheduler is not None:
             # Steps in flight will never get a reply, so start with an empty scheduler.
-            self._scheduler = self._new_scheduler()
+            self._scheduler = self._steps.scheduler = self._new_scheduler()
+        self._steps.drop()
         self._progress.busy_since = None
         self._refreshed_at = 0.0
 
@@ -585,12 +504,3 @@ class SeatLoop:
             progress.sessions = self._last_stage.sessions
         else:
             progress.sessions = self._stage.batched_rows
-
-
-def _tokens_of(control: StepControl) -> int:
-    """The number of tokens in a prefill or speculative step, or 0 for a plain decode step.
-
-    Draft tokens count because, without fast kernels, each takes as long as a decode step.
-    """
-    reads = control.has_draft_tokens or not control.samples
-    return sum(count for _, _, count in control.rows) if reads else 0

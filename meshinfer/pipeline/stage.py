@@ -66,6 +66,8 @@ class PipelineStage(EngineStage):
         self.feature_cache = FeatureCache(self.image_features)
         self.token_seconds = 0.0
         """This stage's measured prefill time per token, or 0 if unknown."""
+        self.delays_record = False
+        """Whether `sessions` leaves out the latest step until `record` is called, because recording may wait for a GPU."""
         self._max_tokens, self._context_tokens = max_tokens, context_tokens
         self._stage_index, self._stage_count = 0, 1
         self._sessions = SessionTable[Any](max_rows, context_tokens)
@@ -79,7 +81,8 @@ class PipelineStage(EngineStage):
     @property
     def sessions(self) -> SessionTable[Any]:
         """The table of running sessions and prefix cache entries, first updated with the latest step."""
-        self.record()
+        if not self.delays_record:
+            self.record()
         return self._sessions
 
     @property
@@ -152,6 +155,7 @@ class PipelineStage(EngineStage):
 
     def keep_sessions(self) -> None:
         """Move the running sessions' KV caches to the prefix cache, so that they can resume in the next epoch."""
+        self.record()
         caches = self.detach_all(self.sessions.positions())
         traces = {number: trace for number in caches if (trace := self.sessions.running(number))}
         for number, trace in traces.items():
@@ -200,6 +204,11 @@ class PipelineStage(EngineStage):
         """Whether this stage runs its layers on the step's rows."""
         own_part = control.parts[self._stage_index : self._stage_index + 1]
         return own_part == ("compute",) if control.parts else not control.recalls
+
+    def needs_state_after(self, control: StepControl) -> bool:
+        """Whether a snapshot is due at the end of this step, which the next step would overwrite."""
+        ends = ((self._sessions.running(number), position + count) for number, position, count in control.rows)
+        return bool(control.saves_states) or any(trace and end in trace.wanted_snapshots for trace, end in ends)
 
     def run(self, control: StepControl, tokens: Array | None, carried: Sequence[Array] = ()) -> Any:
         """Start and end the step's sessions, then run the layers.
@@ -291,6 +300,7 @@ class PipelineStage(EngineStage):
 
     def record(self) -> None:
         """Add the latest step's tokens and activations to each session's `Trace`. Call it after sending the results."""
+        self.delays_record = False
         if self._unrecorded:
             latest, self._unrecorded = self._unrecorded, None
             self._update_traces(*latest)
@@ -425,7 +435,8 @@ class PipelineStage(EngineStage):
 
     def _apply(self, control: StepControl, length: int = 0) -> None:
         """Start and end sessions, and make room for a step in which each row has `length` tokens."""
-        sessions = self.sessions
+        self.record()
+        sessions = self._sessions
         ended = sessions.end(control.ended)
         sessions.begin(control.started)
         for number, _, _ in control.rows:

@@ -70,33 +70,14 @@ def llama_cpp(*programs: str) -> Path:
     conda-forge's package uses no AVX and is several times slower, so a comparison with it would be unfair.
     """
     directory = ASSETS / f"llama-cpp-python-{LLAMA_VERSION}"
-    build = directory / "build"
+    build = directory / "release"
     if missing := [name for name in programs if not (build / "bin" / name).exists()]:
         if not shutil.which("cmake"):
             sys.exit("Building llama.cpp needs CMake. Install it with your package manager.")
-        print("Building llama.cpp; the first time takes several minutes.", file=sys.stderr, flush=True)
+        print("Building llama.cpp; the first time takes about a quarter of an hour.", file=sys.stderr, flush=True)
         source = llama_cpp_source()
         options = ("-DCMAKE_BUILD_TYPE=Release", "-DLLAMA_OPENSSL=OFF", "-DGGML_RPC=ON", "-DLLAMA_USE_PREBUILT_UI=OFF")
-        # These libraries parse arguments, chat templates and HTTP, and optimising them would take most of the time. Of
-        # their code, only sampling takes a measurable part of a token's time.
-        calls = [
-            f"target_compile_options {name} PRIVATE -O0"
-            for name in ("llama-common", "server-context", "llama-server-impl", "cpp-httplib")
-        ]
-        calls.append(
-            "set_source_files_properties common/sampling.cpp TARGET_DIRECTORY llama-common PROPERTIES COMPILE_OPTIONS -O3"
-        )
-        hook = directory / "hook.cmake"
-        hook.write_text("".join(f"cmake_language(DEFER CALL {each})\n" for each in calls), encoding="utf-8")
-        run(
-            "cmake",
-            "-S",
-            source / "vendor" / "llama.cpp",
-            "-B",
-            build,
-            *options,
-            f"-DCMAKE_PROJECT_llama.cpp_INCLUDE={hook}",
-        )
+        run("cmake", "-S", source / "vendor" / "llama.cpp", "-B", build, *options)
         run("cmake", "--build", build, "--parallel", "2", "--target", *missing)
     return build / "bin"
 

@@ -93,6 +93,9 @@ WHOLE_DEPTH = {
     "hybrid-moe": replace(HYBRID_MOE, experts=32, vocabulary=248_320),
     "moe": replace(SHAPES["moe"], title="Qwen3-30B-A3B", layers=48, experts=32, vocabulary=151_936),
     "dense": SHAPES["dense"],
+    "dense-8b": Shape(
+        "Llama 3.1 8B", "llama", 32, 32, 8, 128, 14336, context_tokens=131072, hidden=4096, vocabulary=128_256
+    ),
 }
 """Models with all their layers, but 32 stored experts. A token reads the real model's bytes, except for a smaller router.
 Several tokens share more experts than in the real model."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import subprocess
 from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,8 @@ from scripts.bench.rivals import free_port
 from scripts.bench.second_laptop import PinnedLaptops
 from scripts.bench.tables import header, note, processor, row, spread
 from tests.tools.real_agents.agent_group import agent_group, instances, wait_for
+from tests.tools.real_agents.machines import OneMachine
+from tests.tools.real_agents.wifi import WifiLaptops
 
 SHAPE, PROMPT_TOKENS, TRIAL_LAYERS = "hybrid-moe", 2048, 4
 SIZES = "-np 1 -c 4096"
@@ -94,18 +96,24 @@ def rates(programs: Path, file: Path, layers: int, laptops: PinnedLaptops, flags
     return timings[flags[0]]["prompt_per_second"], timings[flags[1]]["predicted_per_second"]
 
 
+def rival_server(
+    programs: Path, file: Path, layers: int, flags: str, laptops: PinnedLaptops | None
+) -> AbstractContextManager[str]:
+    """The URL of a `llama-server` on two cores. On `laptops`, the second runs half of the layers."""
+    if laptops:
+        return llama_server(programs, file, f"{flags} -t 1 -ngl {layers // 2}", laptops, "-t 1")
+    return llama_server(programs, file, f"{flags} -t 2", OneMachine(assets.ASSETS))
+
+
 @contextmanager
-def rival_server(programs: Path, file: Path, layers: int, flags: str, laptops: PinnedLaptops | None) -> Generator[str]:
-    """The URL of a `llama-server`. On `laptops`, the second runs half of the layers."""
+def llama_server(programs: Path, file: Path, flags: str, machines: OneMachine, rpc_flags: str = "") -> Generator[str]:
+    """The URL of a `llama-server` on the machine n0. With `rpc_flags`, it also uses an RPC server on n1."""
     url = f"http://127.0.0.1:{(port := free_port())}"
-    command = [programs / "llama-server", "-m", file, "--port", port, *flags.split()]
     with ExitStack() as running:
 
-        def start(*words: object) -> subprocess.Popen[bytes]:
-            quiet = subprocess.DEVNULL
-            process = subprocess.Popen(
-                [*map(str, words)], stdout=quiet, stderr=quiet, cwd=assets.ASSETS
-            )  # for `llama.log`
+        def start(name: str, *words: object) -> subprocess.Popen[bytes]:
+            command, quiet = [*machines.prefix(name), *map(str, words)], subprocess.DEVNULL
+            process = subprocess.Popen(command, stdout=quiet, stderr=quiet, cwd=assets.ASSETS)  # for `llama.log`
             running.callback(process.wait)
             running.callback(process.kill)
             return process
@@ -116,17 +124,22 @@ def rival_server(programs: Path, file: Path, layers: int, flags: str, laptops: P
             return HTTP.get(f"{url}/health").is_success
 
         with ExitStack() as loading:
-            if laptops:
-                host, radio = laptops.host("n1"), laptops.medium.radio
-                laptops.medium.radio = replace(radio, bits_per_second=1e10, rtt_seconds=0, jitter_seconds=0, loss=0)
-                loading.callback(setattr, laptops.medium, "radio", radio)  # the weights cross it at every start
-                start(
-                    *laptops.prefix("n1"), next(programs.glob("*rpc-server")), "--host", host, "--port", port, "-t", 1
-                )
-                wait_for("the RPC server listens", 30, lambda: f":{port}" in laptops.run("n1", "ss", "-Hltn"))
-                server = start(*laptops.prefix("n0"), *command, "-t", 1, "--rpc", f"{host}:{port}", "-ngl", layers // 2)
-                url = laptops.api_url("n0", url)
-            else:
-                server = start(*command, "-t", 2)
+            host = "127.0.0.1"
+            if isinstance(machines, WifiLaptops):
+                host, radio = machines.host("n1"), machines.medium.radio
+                machines.medium.radio = replace(radio, bits_per_second=1e10, rtt_seconds=0, jitter_seconds=0, loss=0)
+                loading.callback(setattr, machines.medium, "radio", radio)  # the weights cross it at every start
+            if rpc_flags:
+                program, rpc_port = next(programs.glob("*rpc-server")), free_port()
+                rpc = start("n1", program, "--host", host, "--port", rpc_port, *rpc_flags.split())
+                wait_for("the RPC server listens", 30, lambda: _listens(rpc, rpc_port))
+                flags = f"--rpc {host}:{rpc_port} {flags}"
+            server = start("n0", programs / "llama-server", "-m", file, "--port", port, *flags.split())
+            url = machines.api_url("n0", url)
             wait_for("the server is ready", 600, is_ready)
         yield url
+
+
+def _listens(process: subprocess.Popen[bytes], port: int) -> bool:
+    """Read from the process's own table, because it may be in another network namespace."""
+    return f":{port:04X} " in Path(f"/proc/{process.pid}/net/tcp").read_text(encoding="ascii")

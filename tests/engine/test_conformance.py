@@ -251,8 +251,8 @@ class Pipeline:
             tensors = (*ids, *before.to_tensors(outputs))
             assert sum(len(tensor.data) for tensor in tensors) <= stage.max_payload_bytes
             control, outputs = stage.step(control, *stage.accept(control, tensors))
-        run_ahead = partial(self._first.run_ahead, control) if len(self.stages) == 1 else None
-        answer = self._last.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, run_ahead)
+        prepare = partial(self._first.prepare_ahead, control) if len(self.stages) == 1 else None
+        answer = self._last.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, prepare)
         self._first.answered(step, with_draft_tokens(answer, control, self.stages[-1], self._last))
         for stage in self.stages:
             stage.record()
@@ -520,7 +520,7 @@ def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeyp
     assert drafting.guess(1, record, prompt) == expected[:4]
     control = StepControl(cache=1, rows=((1, len(prompt) - 1, 2),), samples=True)  # room for only one draft token
     answer = StepAnswer(tuple(SampledToken(1, token) for token in expected[:2]))
-    drafting.verified(PendingStep(1, control, 0.0, 0.0), answer, None)
+    drafting.verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
     assert drafting.guess(1, record, [*prompt, *expected[:2]]) == expected[2:]
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.cpu_sampling import NumpySampler
+from meshinfer.engine.llama.pending_array import LlamaSampler
 from meshinfer.pipeline.caching.prefix_cache import HOLD_SECONDS
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling, SessionFailed
@@ -65,7 +65,7 @@ def test_a_stage_refuses_ids_that_do_not_match_the_chunk(ids: tuple[int, ...]) -
 
 def test_an_impossible_token_gets_the_lowest_score_and_nan_fails_the_session() -> None:
     records = []
-    last = LastStage(lambda _, record: not records.append(record), 2, 1, sampler=NumpySampler())
+    last = LastStage(lambda _, record: not records.append(record), 2, 1, sampler=LlamaSampler())
     start = SessionStart(1, "0" * 32, "origin", 3, 0, 1, (), Sampling(seed=0))
     last.finish_step(StepControl(rows=((1, 0, 1),), started=(start,), scored_ids=(1,)), [[0]], np.array([[0, -np.inf]]))
     last.finish_step(StepControl(rows=((1, 1, 1),), scored_ids=(1,)), [[1]], np.array([[0, np.nan]]))

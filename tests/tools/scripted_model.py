@@ -113,11 +113,9 @@ class ScriptedModel:
         async with cluster.running(2):
             yield Scripted(cluster.nodes[0].services, self._text_directory)
 
-    def sample(
-        self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, meanwhile: Any = None
-    ) -> list[Sample]:
+    def sample(self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, go_on: Any = None) -> list[Sample]:
         """Implements `engine.interface.Sampler`."""
-        del logits, vocab_size, meanwhile
+        del logits, vocab_size, go_on
         return [Sample(self._completions[each.sampling.seed][: each.index + 1][-1]) for each in inputs]
 
     def _computed(self, step: Step) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 import re
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -23,7 +23,7 @@ from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.caches.state_format import State, logged_memories
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
 from meshinfer.engine.llama.layer_range import LayerRange
-from meshinfer.engine.llama.library import lc, logged_lines
+from meshinfer.engine.llama.library import ggml_function, lc, logged_lines
 from meshinfer.engine.llama.loading.describe import card_of
 from meshinfer.engine.llama.loading.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.machine.threads import DecodeThreads
@@ -108,16 +108,20 @@ class ContextSize:
 
 
 class Context:
-    """The KV cache and the compute buffers for `layers`. Raises OutOfMemory if they cannot be allocated."""
+    """The KV cache and the compute buffers for `layers`. Raises OutOfMemory if they cannot be allocated.
 
-    def __init__(self, layers: LayerRange, size: ContextSize) -> None:
+    `is_lazy` is passed to `RangeContext`.
+    """
+
+    def __init__(self, layers: LayerRange, size: ContextSize, *, is_lazy: bool = False) -> None:
         self.layers, self.size, self.traits = layers, size, CacheTraits.of(layers)
         # Disable the KV cache's Hadamard rotation if only some layers' head sizes allow it. llama.cpp reads this
         # variable whenever it creates a context.
         set_variables({"LLAMA_ATTN_ROT_DISABLE": str(int(has_unlike_heads(layers.header)))})
         self.kv_format: KvFormat = _usable_format(layers, size.kv_format)
         with logged_lines() as lines:
-            self._range = RangeContext(layers, _parameters(size, self.kv_format), takes_images=size.takes_images)
+            parameters = _parameters(size, self.kv_format)
+            self._range = RangeContext(layers, parameters, takes_images=size.takes_images, is_lazy=is_lazy)
         # Parse only the last context in the log: earlier contexts only probed the graph.
         first = max(index for index, line in enumerate(lines) if _NEW_CONTEXT in line)
         self.memories = logged_memories(lines[first:])
@@ -129,7 +133,7 @@ class Context:
         """`size.rollback_tokens`, or 0 if llama.cpp keeps no such states for this architecture."""
         self.rolled_back: set[int] = set()
         """Sequences that continue from a state that was kept for a rollback. `share_state` would share the wrong one."""
-        self.use_window = self._range.use_window
+        self.use_window, self.wait = self._range.use_window, self._range.wait
         self.thread_count = 0
         """Number of threads that the latest step used."""
         self.buffer_bytes = logged_buffer_bytes(lines[first:])
@@ -153,6 +157,13 @@ class Context:
         self.rolled_back.difference_update(seq_ids)
         with self._step(tokens.size):
             return self._range.run(seq_ids, positions, tokens, hidden, logits, images, counts)
+
+    def prepare_decode(
+        self, seq_ids: Sequence[int], positions: Sequence[int], images: ImageBatch | None
+    ) -> Callable[[list[int]], Array] | None:
+        """See `RangeContext.prepare_decode`."""
+        assert self.rolled_back.isdisjoint(seq_ids), "the previous step has run these sequences"
+        return self._range.prepare_decode(seq_ids, positions, images)
 
     def keep_rows_apart(self, *, wanted: bool) -> None:
         """Compute each row alone, because a batch may move a recurrent state away from those kept for its rollback."""
@@ -203,11 +214,13 @@ class Context:
         if it has a sparse attention indexer: it can then share only whole sequences, and would pool all their keys
         again.
         """
-        memory = self._memory
+        lc.llama_memory_seq_cp(self._recurrent_memory(), source, target, -1, -1)
+
+    def _recurrent_memory(self) -> Any:
         assert any(each.kind == "recurrent" for each in self.memories)
-        if len(self.memories) > 1:
-            memory = ctypes.cast(memory, ctypes.POINTER(ctypes.c_void_p))[_RECURRENT_MEMBER]
-        lc.llama_memory_seq_cp(memory, source, target, -1, -1)
+        if len(self.memories) == 1:
+            return self._memory
+        return ctypes.cast(self._memory, ctypes.POINTER(ctypes.c_void_p))[_RECURRENT_MEMBER]
 
     def saved_bytes(self, seq_id: int, *, only_state: bool = False) -> int:
         return lc.llama_state_seq_get_size_ext(self._pointer, seq_id, _flags(only_state))
@@ -226,21 +239,26 @@ class Context:
         return read == len(state) > 0
 
     def save_range(self, seq_id: int, start: int, end: int) -> State:
-        """Serialise a sequence's positions `[start, end)`, without copying other positions or a recurrent state."""
+        """Serialise a sequence's positions `[start, end)`, without copying other positions or a recurrent state.
+
+        A running batch is not waited for, unless it computes some of these positions.
+        """
         scratch, has_state = self._scratch_id, self.traits.has_state
-        no_state = self.save(scratch, only_state=True) if has_state else None
+        if self._range.running.get(seq_id, end) < end:
+            self.wait()
         # If a hybrid model has an indexer cache (listed after the recurrent cache), llama.cpp aborts on sharing a
         # range. So share the whole sequence, and trim it below.
         shares_all = has_state and self.memories[-1].kind != "recurrent"
         lc.llama_memory_seq_cp(self._memory, seq_id, scratch, *((-1, -1) if shares_all else (start, end)))
         try:
-            # llama.cpp shares the recurrent state regardless of the range, so replace it with an empty state.
-            if no_state is not None:
-                self.load(scratch, no_state, only_state=True)
+            if has_state:  # llama.cpp shares the recurrent state regardless of the range
+                lc.llama_memory_seq_rm(self._recurrent_memory(), scratch, -1, -1)
             if shares_all:
                 lc.llama_memory_seq_rm(self._memory, scratch, 0, start)
                 self.remove(scratch, end)
-            return self.save(scratch)
+            state = np.empty(self.saved_bytes(scratch), np.uint8)
+            _save_at_once()(self._pointer, scratch, _address(state), len(state), 0)
+            return state
         finally:
             self.remove(scratch)
 
@@ -261,6 +279,18 @@ def step_threads() -> DecodeThreads:
     """Return the process's thread count controller, shared by the stage, its draft model and its MTP head."""
     counts = thread_counts()
     return DecodeThreads(counts.decode, waited_seconds, counts.prefill)
+
+
+@cache
+def _save_at_once() -> Callable[[Any, int, Any, int, int], int]:
+    """`llama_context::state_seq_get_data`. Its C function first waits for the GPU, but Windows exports only that."""
+    types = ctypes.c_size_t, ctypes.c_void_p, ctypes.c_int32, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_uint32
+    try:
+        return ggml_function("_ZN13llama_context18state_seq_get_dataEiPhmj", *types)
+    except AttributeError:
+        return lambda context, seq_id, data, size, flags: lc.llama_state_seq_get_data_ext(
+            context, data, size, seq_id, flags
+        )
 
 
 def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
 from meshinfer.base.units import MIB
-from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
 from meshinfer.engine.llama.loading.cuts import layer_count
 from meshinfer.engine.llama.loading.describe import check_runs, describe
+from meshinfer.engine.llama.pending_array import LlamaSampler
 from meshinfer.system.hardware.cpu import cpu_timer, thread_count
 from meshinfer.system.hardware.memory import map_large_blocks
 from meshinfer.topology.placement import Offload
@@ -121,7 +121,7 @@ class LlamaEngine(Engine):
                 self._stage.drop_mtp()
 
     def sampler(self) -> Sampler:
-        return NumpySampler()
+        return LlamaSampler()
 
     @contextmanager
     def reporting_out_of_memory(self) -> Generator[None]:

@@ -67,6 +67,8 @@ class LayerRange:
     """Our CPU kernels, if they compute these layers."""
     max_decode_rows: int = 0
     """See `Offload.max_decode_rows`."""
+    gpus: int = 0
+    """How many GPUs have layers."""
 
     @property
     def start(self) -> int:
@@ -220,7 +222,9 @@ def load_range(
         reports.finish()
         owned, library = resources.pop_all(), kernels and kernels.library
         rows = offload.max_decode_rows(layers.lead_in + end - start)
-        return LayerRange(model, header, layers, weight_bytes, embedding, absent, owned, maps_table, library, rows)
+        return LayerRange(
+            model, header, layers, weight_bytes, embedding, absent, owned, maps_table, library, rows, len(offload.gpus)
+        )
 
 
 def _with_lead_in(offload: Offload, layers: Slice) -> Offload:

@@ -1,11 +1,18 @@
-"""Runs batches through a loaded range of layers."""
+"""Runs batches through a loaded range of layers.
+
+`llama_decode` returns once a batch is queued on the GPU. It prepares the batch first, and only then waits for the previous
+one. So a batch without results, such as a prefill chunk on the last stage, need not be waited for: the next one's graph and
+attention mask are built while it runs. Results are read when they are used (`engine.llama.pending_array`).
+"""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import Any, Literal
 
@@ -13,7 +20,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import OutOfMemory, ProtocolError
+from meshinfer.engine.interface import Array
 from meshinfer.engine.llama.ggml import copy_of_floats, memory_at, new_context
+from meshinfer.engine.llama.graphs.block_maxima import BlockMaxima
 from meshinfer.engine.llama.graphs.cpu_attention import copy_by_head, cpu_buffer_bytes
 from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphCut, GraphHook
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
@@ -21,6 +30,7 @@ from meshinfer.engine.llama.graphs.kept_batch import KeptBatch
 from meshinfer.engine.llama.graphs.rope_input import SECTIONS, RopeInput, uses_mrope
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines
+from meshinfer.engine.llama.pending_array import Floats, PendingArray, Results
 from meshinfer.engine.llama.table_prefetch import add_prefetches
 from meshinfer.wire.images import PromptImage, RunPart, rope_positions, run_parts
 
@@ -44,31 +54,59 @@ class ImageBatch:
     """The images of a step's sessions."""
 
     by_row: Sequence[Sequence[PromptImage]]
-    features: Mapping[bytes, NDArray[np.float32]]
+    features: Mapping[bytes, Floats]
     """Encoded features by image digest. Only the first stage reads them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Step:
+    """The arguments of `RangeContext.run`, checked."""
+
+    sequences: Sequence[int]
+    positions: Sequence[int]
+    ids: list[list[int]]
+    hidden: Floats | None
+    images: ImageBatch | None
+    counts: Sequence[int]
+    kept: int
+    """How many of each row's last tokens have a result."""
+    micro_batches: list[_MicroBatch]
+
+    def ends(self, micro_batch: _MicroBatch) -> dict[int, int]:
+        """The end of each row's tokens in a micro-batch. Rows that have only padding there are left out."""
+        chosen, begin, end, _ = micro_batch
+        counts = self.counts
+        return {row: min(end, counts[row]) if counts else end for row in chosen if not counts or counts[row] > begin}
 
 
 class RangeContext:
     """A `llama_context` for loaded layers.
 
     The constructor modifies `parameters`: it installs the graph hook and adjusts the batch and output sizes. Steps may
-    contain images only if `takes_images` is set.
+    contain images only if `takes_images` is set. With `is_lazy`, `run` need not wait for a GPU.
 
     Raises:
         OutOfMemory: an allocation failed.
     """
 
-    def __init__(self, layers: LayerRange, parameters: Any, *, takes_images: bool = False) -> None:
+    def __init__(
+        self, layers: LayerRange, parameters: Any, *, takes_images: bool = False, is_lazy: bool = False
+    ) -> None:
         self._layers, self._cut, self._rope = layers, None, None
         self._window: GraphWindow | None = None
         self._window_changes = 0
-        self._takes_images = takes_images
+        self._takes_images, self._is_lazy = takes_images, is_lazy and layers.gpus > 0
         self._kept_batch = KeptBatch(layers.model)
         self.keeps_rows_apart = False
         """Whether each row is a micro-batch of its own. A batch of several rows may move any recurrent state."""
         self.cpu_buffer_bytes = 0
         """Size of the CPU compute buffer, which limits how much of the KV cache `copy_by_head` may copy."""
-        self.final_states: NDArray[np.float32] | None = None
+        self._maxima = BlockMaxima() if layers.is_last and self._is_lazy else None
+        self.running: dict[int, int] = {}
+        """The first position of each sequence in the batch that a GPU may still be computing."""
+        self._pending: list[weakref.ref[PendingArray]] = []
+        """The results of that batch."""
+        self.final_states: Floats | PendingArray | None = None
         """Final hidden state of each token of the latest `run`, for the MTP head.
 
         None without a head, or if the run had several rows.
@@ -109,6 +147,7 @@ class RangeContext:
         self._padded_vocab_size: int = lc.llama_vocab_n_tokens(lc.llama_model_get_vocab(layers.model))
 
     def close(self) -> None:
+        self._pending.clear()
         self._resources.close()
 
     def _change(self, graph: Graph) -> None:
@@ -122,6 +161,8 @@ class RangeContext:
             copy_by_head(graph, self.cpu_buffer_bytes, self._most_tokens, self._layers.kernels)
         if self._layers.maps_table:
             add_prefetches(graph)
+        if self._maxima:
+            self._maxima.connect(graph)
 
     def use_window(self, window: GraphWindow | None) -> None:
         """Restrict the following graphs to the layers of `window`. None restores all layers."""
@@ -136,14 +177,15 @@ class RangeContext:
             lc.llama_set_nextn_layer_offset(self.context, self._window_changes)
 
     def run_window(
-        self, window: GraphWindow, sequence: int, position: int, ids: list[int], hidden: NDArray[np.float32] | None
-    ) -> NDArray[np.float32]:
+        self, window: GraphWindow, sequence: int, position: int, ids: list[int], hidden: Floats | None
+    ) -> Floats:
         """Run one batch of a sequence through only the layers of `window`. Hidden states have one row per token.
 
         Raises:
             BadInput: these layers cannot run alone. The sequence must then be discarded.
         """
         layers, count = self._layers, len(ids)
+        self._keep_pending()
         self.use_window(window)
         if window.has_entry:
             window.input[:count] = hidden
@@ -159,11 +201,12 @@ class RangeContext:
             ids if layers.slice.has_vocabulary else [0] * count,
             count * (ends_slice and self._computes_logits),
         )
-        self._compute(self._batch.fields)
+        self._submit(self._batch.fields)
+        self.wait()
         outputs = np.empty((count, window.output_width), np.float32)
         window.finish(outputs)
-        if ends_slice:
-            self._read(0, outputs)
+        if ends_slice and self._cut:
+            self._cut.read(0, outputs)
         return outputs
 
     def run(
@@ -171,11 +214,11 @@ class RangeContext:
         sequences: Sequence[int],
         positions: Sequence[int],
         tokens: NDArray[np.int32],
-        hidden: NDArray[np.float32] | None = None,
+        hidden: Floats | None = None,
         logits: Logits = "last",
         images: ImageBatch | None = None,
         counts: Sequence[int] = (),
-    ) -> NDArray[np.float32]:
+    ) -> Array:
         """Append a row of `tokens` to each of `sequences`, which have `positions` tokens so far.
 
         Args:
@@ -189,14 +232,72 @@ class RangeContext:
 
         Returns:
             Hidden states of shape (rows, length, `output_width`). The last stage returns logits of shape
-            (n, `vocab_size`) instead, where n is rows, rows × length or 0, depending on `logits`.
+            (n, `vocab_size`) instead, where n is rows, rows × length or 0, depending on `logits`. A lazy context only submits
+            a step of one micro-batch to its GPU, and returns a `PendingArray`.
 
         Raises:
             ProtocolError: a token id, an image or the shape of `hidden` does not fit the model.
             CacheFull: the KV cache is full. Some rows may already have been appended.
         """
-        layers, (rows, length) = self._layers, tokens.shape
+        step = self._check(sequences, positions, tokens, hidden, logits, images, counts)
+        self._keep_pending()
         self.use_window(None)
+        if self._is_lazy and len(step.micro_batches) == 1 and not step.micro_batches[0][3]:
+            self._fill(step, step.micro_batches[0])
+            return self._submit_lazily(step)
+        result, states = self._new_result(step), list[Floats]()
+        for micro_batch in filter(step.ends, step.micro_batches):
+            self._fill(step, micro_batch)
+            chosen, begin, _, part = micro_batch
+            if images and part:
+                self._submit_image(part, positions[chosen[0]] + begin, images)
+            else:
+                self._submit(self._batch.fields)
+            self._read(step, micro_batch, result)
+            if self._layers.slice.has_mtp and len(sequences) == 1:
+                states.append(self._read_final_states(self._batch.size))
+        self.final_states = np.concatenate(states) if states else None
+        return result.reshape(-1, self._vocab_size) if self._layers.is_last else result
+
+    def prepare_decode(
+        self, sequences: Sequence[int], positions: Sequence[int], images: ImageBatch | None
+    ) -> Callable[[list[int]], PendingArray] | None:
+        """Prepare a whole model's next decode step, while the GPU computes the logits that decide its tokens.
+
+        Returns a function that submits the step with these tokens, and so overwrites the logits. No other step may run
+        before it is called. None if the step needs several micro-batches.
+        """
+        step = self._check(sequences, positions, np.zeros((len(sequences), 1), np.int32), None, "last", images, ())
+        if len(step.micro_batches) > 1 or not self._is_lazy:
+            return None
+        self._fill(step, step.micro_batches[0])
+
+        def submit(tokens: list[int]) -> PendingArray:
+            if self._layers.slice.has_mtp and isinstance(self.final_states, PendingArray):
+                self.final_states.keep()
+            self._batch.replace_ids([tokens[row] for row in step.micro_batches[0][0]])
+            return self._submit_lazily(step)
+
+        return submit
+
+    def wait(self) -> None:
+        """Wait until the latest batch is computed. Raises as `library.check_results` does."""
+        if self.running:
+            lc.llama_synchronize(self.context)
+            self.running = {}
+            check_results()
+
+    def _check(
+        self,
+        sequences: Sequence[int],
+        positions: Sequence[int],
+        tokens: NDArray[np.int32],
+        hidden: Floats | None,
+        logits: Logits,
+        images: ImageBatch | None,
+        counts: Sequence[int],
+    ) -> _Step:
+        layers, (rows, length) = self._layers, tokens.shape
         ids: list[list[int]] = tokens.tolist()
         parts = self._image_parts(images, positions, ids) if images else []
         if min(map(min, ids)) < 0 or max(map(max, ids)) >= self._vocab_size:
@@ -205,49 +306,62 @@ class RangeContext:
         if (shape := None if hidden is None else hidden.shape) != expected:
             raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
-        result = (np.zeros if counts else np.empty)((rows, kept, self._result_width), np.float32)
         most = self._most_logit_rows if layers.is_last and logits == "all" else self._most_tokens
         batches = (
             self._image_micro_batches(parts, positions, length)
             if any(parts)
             else self._micro_batches(sequences, length, most)
         )
-        states: list[NDArray[np.float32]] = []
-        for chosen, begin, end, part in batches:
-            first_kept = max(begin, length - kept)
-            place = first_kept - (length - kept)
-            ends = {
-                row: min(end, counts[row]) if counts else end for row in chosen if not counts or counts[row] > begin
-            }
-            if not ends:
-                continue
-            self._batch.clear()
-            for row, stop in ends.items():
-                if self._cut:
-                    own = None if hidden is None else hidden[row, begin:stop]
-                    self._cut.feed(self._batch.size, ids[row][begin:stop], own)
-                own_ids = ids[row][begin:stop] if layers.slice.has_vocabulary else [0] * (stop - begin)
-                outputs = max(stop - first_kept, 0) * self._computes_logits
-                self._batch.add(sequences[row], positions[row] + begin, own_ids, outputs)
-            if self._rope:
-                spans = (
-                    (images.by_row[row] if images else (), positions[row] + begin, ends[row] - begin) for row in ends
-                )
-                self._rope.feed([each for span in spans for each in rope_positions(*span)])
-            if images and part:
-                self._compute_image(part, positions[chosen[0]] + begin, images)
-            else:
-                self._compute(self._batch.fields)
-            first = 0
-            for row, stop in ends.items():
-                if (count := stop - first_kept) > 0:
-                    self._read(first, result[row, place : place + count])
-                    first += count
-            if layers.slice.has_mtp and rows == 1:
-                shape = end - begin, layers.final_width
-                states.append(copy_of_floats(lc.llama_get_embeddings_nextn(self.context), shape))
-        self.final_states = np.concatenate(states) if states else None
-        return result.reshape(-1, self._vocab_size) if layers.is_last else result
+        return _Step(sequences, positions, ids, hidden, images, counts, kept, list(batches))
+
+    def _fill(self, step: _Step, micro_batch: _MicroBatch) -> None:
+        """Write a micro-batch's inputs."""
+        begin, ends, images = micro_batch[1], step.ends(micro_batch), step.images
+        first_kept = max(begin, len(step.ids[0]) - step.kept)
+        self._batch.clear()
+        for row, stop in ends.items():
+            ids = step.ids[row][begin:stop]
+            if self._cut:
+                self._cut.feed(self._batch.size, ids, None if step.hidden is None else step.hidden[row, begin:stop])
+            own_ids = ids if self._layers.slice.has_vocabulary else [0] * len(ids)
+            outputs = max(stop - first_kept, 0) * self._computes_logits
+            self._batch.add(step.sequences[row], step.positions[row] + begin, own_ids, outputs)
+        if self._rope:
+            spans = (
+                (images.by_row[row] if images else (), step.positions[row] + begin, ends[row] - begin) for row in ends
+            )
+            self._rope.feed([each for span in spans for each in rope_positions(*span)])
+
+    def _submit_lazily(self, step: _Step) -> PendingArray:
+        """Submit the only micro-batch of a step, which has been filled."""
+        self._submit(self._batch.fields)
+        layers, rows, size = self._layers, len(step.sequences), self._batch.size
+        shape = (rows * step.kept, self._vocab_size) if layers.is_last else (rows, step.kept, self._result_width)
+        results = PendingArray(shape, partial(self._fetch, step))
+        self._pending, self.final_states = [weakref.ref(results)] if step.kept else [], None
+        if layers.slice.has_mtp and rows == 1:
+            self.final_states = PendingArray((size, layers.final_width), lambda: (self._read_final_states(size), None))
+            self._pending.append(weakref.ref(self.final_states))
+        return results
+
+    def _keep_pending(self) -> None:
+        """Copy the latest batch's results that are still needed, before the next batch overwrites them."""
+        pending, self._pending, self.final_states = self._pending, [], None
+        for reference in pending:
+            if (array := reference()) is not None:
+                array.keep()
+
+    def _fetch(self, step: _Step) -> Results:
+        if not (self._maxima and step.kept):
+            self._read(step, step.micro_batches[0], result := self._new_result(step))
+            return result.reshape(-1, self._vocab_size) if self._layers.is_last else result, None
+        places = np.argsort(step.micro_batches[0][0]).tolist()
+        order = [place * step.kept + token for place in places for token in range(step.kept)]
+        self.wait()
+        logits, maxima = self._logits(len(order)), self._maxima.read(len(order))
+        if places == sorted(places):
+            return logits, maxima
+        return [logits[at] for at in order], None if maxima is None else maxima[order]
 
     def _micro_batches(self, sequences: Sequence[int], length: int, most_tokens: int) -> Iterator[_MicroBatch]:
         """Split a step into micro-batches that llama.cpp computes with one graph each, without reordering rows."""
@@ -292,8 +406,8 @@ class RangeContext:
                 for begin in range(first, last, self._most_tokens):
                     yield [row], begin, min(begin + self._most_tokens, last), starts.get(first)
 
-    def _compute_image(self, part: RunPart, position: int, images: ImageBatch) -> None:
-        """Compute the batch that begins at `position` from image features instead of token ids.
+    def _submit_image(self, part: RunPart, position: int, images: ImageBatch) -> None:
+        """Submit the batch that begins at `position` from image features instead of token ids.
 
         Later stages also submit features, because some layers treat them differently from tokens.
         """
@@ -309,34 +423,53 @@ class RangeContext:
             self._cut.feed_entry(features, lc.llama_model_n_embd(model))
         lc.llama_set_causal_attn(self.context, not part.run.is_bidirectional)
         try:
-            self._compute(self._batch.with_features(features))
+            self._submit(self._batch.with_features(features))
         finally:
             lc.llama_set_causal_attn(self.context, True)
 
-    def _compute(self, batch: Any) -> None:
-        size = self._batch.size
+    def _submit(self, batch: Any) -> None:
+        if self._layers.gpus > 1:  # llama.cpp would pipeline the batches, so that `running` would miss earlier ones
+            self.wait()
         self._kept_batch.adopt(self._batch.sequences)
         code = lc.llama_decode(self.context, batch)
         if code == _NO_SLOT:
-            raise CacheFull(f"llama.cpp has no room for {size} more tokens in its KV cache")
+            raise CacheFull(f"llama.cpp has no room for {self._batch.size} more tokens in its KV cache")
         if code:
-            raise failure(f"llama.cpp failed to compute a batch of {size} tokens", decode_error(code))
-        lc.llama_synchronize(self.context)
-        check_results()
+            raise failure(f"llama.cpp failed to compute a batch of {self._batch.size} tokens", decode_error(code))
+        self.running = dict(self._batch.starts)
+        check_results()  # of the previous batch
         self._hook.check()
         if self._rope:
             self._rope.check()
         if self._cut and not (self._window and self._window.has_exit):
-            self._cut.finish(size)
+            self._cut.check(self._batch.size)
 
-    def _read(self, first: int, rows: NDArray[np.float32]) -> None:
-        """Fill `rows` with the latest micro-batch's hidden states or logits, from its row `first` on."""
-        if self._cut and not self._layers.is_last:
-            self._cut.read(first, rows)
-            return
-        size_bytes = (first + len(rows)) * self._padded_vocab_size * rows.itemsize
-        logits = memory_at(ctypes.addressof(lc.llama_get_logits(self.context).contents), size_bytes)
-        rows[:] = np.frombuffer(logits, np.float32).reshape(-1, self._padded_vocab_size)[first:, : self._vocab_size]
+    def _new_result(self, step: _Step) -> Floats:
+        return (np.zeros if step.counts else np.empty)((len(step.ids), step.kept, self._result_width), np.float32)
+
+    def _read(self, step: _Step, micro_batch: _MicroBatch, result: Floats) -> None:
+        """Wait for a micro-batch, and copy its hidden states or logits into the step's `result`."""
+        self.wait()
+        unkept, ends, first = len(step.ids[0]) - step.kept, step.ends(micro_batch), 0
+        first_kept = max(micro_batch[1], unkept)
+        for row, stop in ends.items():
+            if len(own := result[row, first_kept - unkept : max(stop, first_kept) - unkept]):
+                if self._cut and not self._layers.is_last:
+                    self._cut.read(first, own)
+                else:
+                    own[:] = self._logits(first + len(own))[first:]
+                first += len(own)
+
+    def _logits(self, rows: int) -> Floats:
+        """A view of the first rows of llama.cpp's output buffer."""
+        logits = memory_at(
+            ctypes.addressof(lc.llama_get_logits(self.context).contents), rows * self._padded_vocab_size * 4
+        )
+        return np.frombuffer(logits, np.float32).reshape(rows, -1)[:, : self._vocab_size]
+
+    def _read_final_states(self, tokens: int) -> Floats:
+        self.wait()
+        return copy_of_floats(lc.llama_get_embeddings_nextn(self.context), (tokens, self._layers.final_width))
 
 
 class TokenBatch:
@@ -350,6 +483,8 @@ class TokenBatch:
         self._has_logits = (ctypes.c_int8 * most_tokens)()
         first, pointer = ctypes.addressof(self._sequences), ctypes.POINTER(ctypes.c_int32)
         lists = (ctypes.c_void_p * most_tokens)(*range(first, first + ctypes.sizeof(self._sequences), 4))
+        self.starts: dict[int, int] = {}
+        """The first position of each sequence."""
         self.fields = lc.llama_batch(
             token=self._ids,
             pos=self._positions,
@@ -368,6 +503,10 @@ class TokenBatch:
 
     def clear(self) -> None:
         self.fields.n_tokens = 0
+        self.starts.clear()
+
+    def replace_ids(self, ids: list[int]) -> None:
+        self._ids[: len(ids)] = ids
 
     def add(self, sequence: int, position: int, ids: list[int], with_logits: int) -> None:
         """Append tokens of one sequence. The last `with_logits` of them get logits."""
@@ -376,8 +515,9 @@ class TokenBatch:
         self._positions[place] = range(position, position + count)
         self._has_logits[place] = [0] * (count - with_logits) + [1] * with_logits
         self.fields.n_tokens += count
+        self.starts.setdefault(sequence, position)
 
-    def with_features(self, features: NDArray[np.float32]) -> Any:
+    def with_features(self, features: Floats) -> Any:
         """Return a `llama_batch` with `features` in place of the token ids.
 
         The positions are repeated, because with M-RoPE llama.cpp reads four coordinates for each token.

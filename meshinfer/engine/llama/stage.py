@@ -22,13 +22,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.cpu_sampling import NumpySampler
 from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.caches.block_codec import BlockCodec
@@ -39,6 +39,7 @@ from meshinfer.engine.llama.drafting.draft_model import LlamaDraftModel
 from meshinfer.engine.llama.drafting.mtp_head import LlamaMtpHead
 from meshinfer.engine.llama.layer_prefill import LlamaLayerPrefill
 from meshinfer.engine.llama.layer_range import LayerRange
+from meshinfer.engine.llama.pending_array import LlamaSampler
 from meshinfer.engine.llama.range_context import ImageBatch
 from meshinfer.engine.llama.vision_encoder import MtmdEncoder
 from meshinfer.models.formats.projector import Projector
@@ -95,7 +96,12 @@ class LlamaStage(PipelineStage):
         self._layers, self._traits, self.chunk_tokens = layers, traits, load.chunk_tokens
         self._kv_format: KvFormat = placement.kv_format
         self._files_pending = files_pending
-        self._expert_cache_bytes = placement.seats[load.seat_index].offload.expert_cache_bytes
+        seat = placement.seats[load.seat_index]
+        self._expert_cache_bytes = seat.offload.expert_cache_bytes
+        # With layers or experts on the CPU, `llama_decode` returns only when the step is almost finished.
+        self.is_asynchronous = self.queues_chunks = seat.offload.uses_only_gpus(seat.layers)
+        self._ahead: tuple[list[tuple[int, int, int]], Array] | None = None
+        """The rows and the logits of the decode step that `prepare_ahead` has submitted."""
         self.set_vision(load)
         self.set_rollback(load)
         self._widths: deque[int] = deque(maxlen=_WIDTH_STEPS)
@@ -104,14 +110,14 @@ class LlamaStage(PipelineStage):
         self._accepted: _Verification | None = None
         """Accepted tokens that a rollback removed from the session's cache. The next `forward` recomputes them."""
         self._peak_bytes = 0
-        self.vocab_size, self.sampler = layers.vocab_size, NumpySampler()
+        self.vocab_size, self.sampler = layers.vocab_size, LlamaSampler()
         self.inputs = (Activations(("batch", "length", layers.input_width)),) if layers.input_width else ()
         self.outputs = (Activations(("batch", "length", layers.output_width)),) if layers.output_width else ()
         self.can_batch, self.can_speculate = traits.shares_pool, True
         self.is_truncatable, self.needs_snapshots = traits.is_truncatable, not traits.is_truncatable
         rows, context_tokens = placement.slots, placement.slot_tokens
         super().__init__(max_rows=rows, max_tokens=max_step_tokens(load), context_tokens=context_tokens)
-        context = Context(layers, self._size(rows, context_tokens))
+        context = Context(layers, self._size(rows, context_tokens), is_lazy=True)
         self._table = SequenceTable(context, self._sessions.make_room_beside_pool, self._sessions.forget)
         self._measure_cache()
 
@@ -179,7 +185,8 @@ class LlamaStage(PipelineStage):
             return
         self.sessions.evict_to_fit()
         growth_bytes = max(0, self._bytes_at(size.cells) - self._bytes_at(before.cells))
-        self._table.replace_context(lambda: Context(self._layers, size), (available_bytes() - growth_bytes) // 2)
+        make = partial(Context, self._layers, size, is_lazy=True)
+        self._table.replace_context(make, (available_bytes() - growth_bytes) // 2)
         for kept in self.sessions.entries:
             if not self._table.fits(kept.caches):
                 self.sessions.forget(kept.caches)
@@ -232,9 +239,31 @@ class LlamaStage(PipelineStage):
     def warm_up(self, tokens: int) -> None:
         cache = KvSequence(self._table)
         self._table.run([cache], *self._dummy_input(min(tokens, self._table.context.size.cells)), "last")
+        self.wait()
         cache.shorten(0)
 
+    def wait(self) -> None:
+        self._table.context.wait()
+
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
+        sessions = [number for number, _, _ in control.rows]
+        caches = [self._running[number] for number in sessions]
+        if (run := self._table.prepare_decode(caches, self._images(sessions))) is None:
+            return None
+        rows = [(number, position + 1, 1) for number, position, _ in control.rows]
+
+        def submit(tokens: list[int]) -> None:
+            self._ahead = rows, run(tokens)
+
+        return submit
+
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
+        if self._ahead:
+            (rows, logits), self._ahead = self._ahead, None
+            if list(control.rows) != rows:
+                raise ProtocolError(f"rows {control.rows}", expected=f"{rows}, which were submitted ahead")
+            self._feed_head(control, slice(None))
+            return logits
         accepted, self._accepted = self._accepted, None
         repeated = accepted.tokens.shape[1] if accepted else 0
         caches = [self._cache_of(number, position - repeated) for number, position, _ in control.rows]
@@ -260,11 +289,15 @@ class LlamaStage(PipelineStage):
             logits = "all" if control.needs_all_logits else "last" if control.samples else "none"
             results = self._table.run(caches, tokens, hidden, logits, images)
         own = slice(repeated, count)
-        if control.feeds_head and isinstance(self.mtp, LlamaMtpHead) and context.final_states is not None:
-            self.mtp.take(context.final_states[own], context.thread_count)
+        self._feed_head(control, own)
         if self.outputs:
             return (results[:, own],)
         return results[own] if control.has_draft_tokens else results if control.needs_logits else None
+
+    def _feed_head(self, control: StepControl, tokens: slice) -> None:
+        context = self._table.context
+        if control.feeds_head and isinstance(self.mtp, LlamaMtpHead) and context.final_states is not None:
+            self.mtp.take(context.final_states[tokens], context.thread_count)
 
     def _run_padded(
         self, control: StepControl, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None
@@ -360,7 +393,7 @@ class LlamaStage(PipelineStage):
         return np.array(rows, np.int32)
 
     def to_tensors(self, arrays: Sequence[Array], encoding: ActivationEncoding = "exact") -> tuple[Tensor, ...]:
-        return to_tensors(arrays, encoding)
+        return to_tensors([np.asarray(each) for each in arrays], encoding)
 
     def from_tensors(self, tensors: Sequence[Tensor]) -> Sequence[Array]:
         return from_tensors(tensors)
@@ -398,7 +431,7 @@ class LlamaStage(PipelineStage):
         if step and lengths and (self._table.verified or not step.keeps_states):
             self._roll_back(step.control.rows[0][2] - 1, lengths)
         self._confirm()
-        self._accepted = None
+        self._accepted = self._ahead = None
         return self._detach(lengths, list(self._running))
 
     def _detach(self, kept_lengths: Mapping[int, int], sessions: Sequence[int]) -> dict[int, KvSequence]:
@@ -422,9 +455,11 @@ class LlamaStage(PipelineStage):
 
     def export_block(self, source: KvSequence | int, length: int, end: int, *, with_state: bool) -> list[bytes] | None:
         cache = self._running.get(source) if isinstance(source, int) else source
-        if self._codec is None or cache is None or not 0 < end <= length == cache.length:
+        if self._codec is None or cache is None or not 0 < end <= length <= cache.length:
             return None
-        return None if with_state and end < length else self._codec.export_block(cache, end, with_state=with_state)
+        return (
+            None if with_state and end < cache.length else self._codec.export_block(cache, end, with_state=with_state)
+        )
 
     def prefill_layers(self, layers: range, tokens: int) -> LlamaLayerPrefill:
         del tokens  # No reservation is needed: the prefix cache is evicted as cells are needed.

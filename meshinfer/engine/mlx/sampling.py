@@ -35,7 +35,7 @@ def sample_tokens(
     logits: mx.array,
     inputs: Sequence[SampleInput],
     vocab_size: int | None = None,
-    meanwhile: Callable[[mx.array], None] | None = None,
+    go_on: Callable[[mx.array], None] | None = None,
 ) -> list[Sample]:
     """Sample one token for each row of `logits` [rows, vocabulary].
 
@@ -43,7 +43,7 @@ def sample_tokens(
         logits: any float type. Columns from `vocab_size` on (padding of an LM head) are never sampled.
         inputs: one for each row.
         vocab_size: number of ids in the embedding; None: all columns.
-        meanwhile: a callback for the GPU path. It receives the lazy token ids before this function waits for the GPU.
+        go_on: a callback for the GPU path. It receives the lazy token ids before this function waits for the GPU.
 
     Raises:
         BadInput: the number of rows does not match, or a bias or `seen` contains an id outside the vocabulary.
@@ -51,8 +51,8 @@ def sample_tokens(
     """
     if uses_gpu_path():
         submitted = SubmittedSamples(logits, inputs, vocab_size)
-        if meanwhile is not None:
-            meanwhile(submitted.tokens)
+        if go_on is not None:
+            go_on(submitted.tokens)
         return submitted.read()
     return sample_rows(np.asarray(logits.astype(mx.float32)), inputs, vocab_size)
 
@@ -225,7 +225,7 @@ def _dry_penalties(given: SampleInput, size: int) -> mx.array:
 
 
 def _lazy_candidates(given: SampleInput, row: mx.array) -> mx.array:
-    """Mask disallowed tokens, and stop tokens before `min_tokens`, as `cpu_sampling._candidates` does."""
+    """Mask disallowed tokens, and stop tokens before `min_tokens`, as `cpu_sampling.RowSampler` does."""
     if given.allowed is not None:
         row = mx.where(mx.array(token_flags(given.allowed, len(row))), row, -mx.inf)
     if given.index < given.sampling.min_tokens:
@@ -237,7 +237,7 @@ def _lazy_candidates(given: SampleInput, row: mx.array) -> mx.array:
 
 
 def _lazy_picks(inputs: Sequence[SampleInput], rows: mx.array) -> mx.array:
-    """Pick a token for every row, as `cpu_sampling._pick` does. Rows with the same filters are batched."""
+    """Pick a token for every row, as `cpu_sampling.RowSampler` does. Rows with the same filters are batched."""
     groups: dict[tuple[Sampling | None, bool], list[int]] = {}
     for index, each in enumerate(inputs):
         groups.setdefault((_filters_of(each), each.is_greedy), []).append(index)

@@ -118,6 +118,7 @@ class MlxStage(PipelineStage):
         """The next decode step, built ahead of its input. While it is set, its caches hold lazy results."""
         self._gpu = GpuSteps(stage, has_results=self.leads, is_rank=seat.group is not None) if uses_gpu_path() else None
         """Submits steps to the GPU. None on the CPU path."""
+        self.is_asynchronous = self._gpu is not None and seat.group is None and not self.experts
         # Whether to build the next step's graph in advance. A tensor group cannot, because its all-reduces run while
         # the graph is built. Nor can mlx-vlm models, because their caches cannot be restored in place.
         self._builds_ahead = self._gpu is None and seat.group is None and not isinstance(stage.model, BaseVlmModel)
@@ -359,29 +360,21 @@ class MlxStage(PipelineStage):
     def _decode_images(self, sessions: Iterable[int]) -> StepImages | None:
         return StepImages.of_decode([self.images_of(number) for number in sessions])
 
-    def run_ahead(self, control: StepControl, tokens: mx.array) -> bool:
-        """Submit the next decode step to the GPU before its input tokens have been read back.
+    def prepare_ahead(self, control: StepControl) -> Callable[[mx.array], None] | None:
+        """The step needs memory for a second copy of any recurrent states, so that it can be undone."""
+        gpu, entry = self._gpu, self.caches.batch(control.cache)
+        if gpu is None or not entry.can_run_ahead:
+            return None
+        if entry.state_bytes and not self.sessions.make_room(self.caches.state_bytes):
+            return None
+        images = self._decode_images(number for number, _, _ in control.rows)
 
-        `control` is the step that has just run. `tokens` holds its lazy sampled ids, one per row.
+        def submit(tokens: mx.array) -> None:
+            self._is_in_step = True
+            gpu.submit_ahead(control, tokens, entry, images)
+            self._is_in_step = False
 
-        Returns:
-            Whether the step was submitted. That requires the GPU path, a stage with all layers, and memory for a second
-            copy of any recurrent states.
-        """
-        if (
-            self._gpu is None
-            or self.group is not None
-            or self.experts
-            or not (self.stage.is_first and self.stage.is_last)
-        ):
-            return False
-        entry = self.caches.batch(control.cache)
-        if not entry.can_run_ahead or (entry.state_bytes and not self.sessions.make_room(self.caches.state_bytes)):
-            return False
-        self._is_in_step = True
-        self._gpu.submit_ahead(control, tokens, entry, self._decode_images(number for number, _, _ in control.rows))
-        self._is_in_step = False
-        return True
+        return submit
 
     def _run_layers(
         self, control: StepControl, tokens: mx.array, carried: Sequence[mx.array], cache: Any, prepared: NextStep | None

@@ -6,6 +6,8 @@ found at once.
 
 With `is_recurrent`, caches refuse to be truncated, as recurrent states do. They go back only to a snapshot.
 
+With `is_asynchronous`, the seat treats it like a GPU, and submits steps before it collects the earlier ones.
+
 Each session has a cache of its own, so the scheduler's layout of batches (`StepControl.operations`) is ignored.
 """
 
@@ -149,13 +151,14 @@ class _Sampler:
 
     waits_for_device = False
 
-    def sample(
-        self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, meanwhile: Any = None
-    ) -> list[Sample]:
-        del meanwhile
+    def sample(self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, go_on: Any = None) -> list[Sample]:
         assert all(max(each.seen, default=0) < FIRST_IMAGE_ID for each in inputs), "penalties get image ids"
         rows = zip(logits, inputs, strict=True)
-        return [self._sample(tokens, each, vocab_size) for tokens, each in rows]
+        samples = [self._sample(tokens, each, vocab_size) for tokens, each in rows]
+        ids = [sample.token_id for sample in samples]
+        if go_on and not any(token in each.stop_token_ids for token, each in zip(ids, inputs, strict=True)):
+            go_on(ids)
+        return samples
 
     def _sample(self, tokens: list[int], given: SampleInput, vocab_size: int) -> Sample:
         token = exact_token(tokens, given.sampling.seed) % vocab_size
@@ -231,7 +234,7 @@ class _Head(_Drafter):
 class ExactStage(PipelineStage):
     """The exact engine's stage, with the layers of one seat. It uses NumPy arrays of int32."""
 
-    block_format = "tokens"
+    block_format, queues_chunks = "tokens", True
 
     def __init__(self, load: LoadSeat, vocab_size: int = _PRIME, *, is_recurrent: bool = False) -> None:
         placement = load.placement
@@ -250,6 +253,8 @@ class ExactStage(PipelineStage):
         self.can_speculate, self.is_truncatable, self.leads = True, not is_recurrent, seat.rank == 0
         self.spend_on_layers: Callable[[range, int, int], None] = lambda _layers, _position, _tokens: None
         """Called for each chunk of `prefill_layers`, so that a simulation can let time pass."""
+        self._ahead: list[tuple[int, int, int]] = []
+        """The rows of the decode step that has run ahead."""
         self._verified: StepControl | None = None
         """The latest speculative step; None once its recurrent state can no longer be rolled back."""
         super().__init__(
@@ -270,7 +275,22 @@ class ExactStage(PipelineStage):
     def warm_up(self, tokens: int) -> None:
         del tokens
 
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None]:
+        def submit(tokens: list[int]) -> None:
+            for (number, position, _), token in zip(control.rows, tokens, strict=True):
+                self._caches[number].append([token])
+                self._ahead.append((number, position + 1, 1))
+
+        return submit
+
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
+        if self._ahead:
+            ahead, self._ahead = self._ahead, []
+            texts = [list(self._caches[number].tokens) for number, _, _ in ahead]
+            assert (ahead, [each[-1:] for each in texts]) == (list(control.rows), tokens.tolist()), (
+                "another step ran ahead"
+            )
+            return texts
         size = tokens.size
         if control.has_draft_tokens and not self.is_truncatable:
             self._verified = control
@@ -330,6 +350,7 @@ class ExactStage(PipelineStage):
         return {number: cache for number, cache in ended.items() if number in keep}
 
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, _Cache]:
+        assert not self._ahead, "a step ran ahead, but was not issued"
         lengths = dict(lengths)
         if self._verified:
             self._roll_back(self._verified.rows[0][2] - 1, lengths)
@@ -355,7 +376,7 @@ class ExactStage(PipelineStage):
 
     def export_block(self, source: _Cache | int, length: int, end: int, *, with_state: bool) -> list[bytes] | None:
         cache = self._caches.get(source) if isinstance(source, int) else source
-        if cache is None or cache.length != length:
+        if cache is None or cache.length < length or (with_state and cache.length > length):
             return None
         return cache.export_block(end, with_state=with_state)
 

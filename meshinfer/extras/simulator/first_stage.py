@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.engine.interface import Array
 from meshinfer.pipeline.scheduling.scheduler import Scheduler
-from meshinfer.pipeline.scheduling.turns import submit_ahead, take_turn
+from meshinfer.pipeline.scheduling.turns import prepare_ahead, take_turn
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.wire.runner_control import LoadSeat
@@ -43,7 +43,11 @@ class FirstStage(Scheduler):
 
     def turn(self) -> None:
         """Carry out the next action. Raises PipelineBroken if no session can continue."""
-        take_turn(self, self._stage, self._run_step, self._wait, self._now)
+        take_turn(self, self._stage, self._run_and_send, lambda: None, self._wait, self._now)
 
-    def run_ahead(self, control: StepControl, tokens: Array) -> None:
-        submit_ahead(self, self._stage, control, tokens)
+    def _run_and_send(self, step: int, control: StepControl, tokens: Array | None) -> None:
+        self._run_step(step, control, tokens)
+        self.sent()
+
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
+        return prepare_ahead(self, self._stage, control)

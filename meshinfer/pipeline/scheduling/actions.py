@@ -14,11 +14,19 @@ from meshinfer.wire.steps import StepControl
 
 @dataclass(frozen=True, slots=True)
 class RunStep:
-    """Action: run this stage's layers, forward the step to the next stage, and then call `Scheduler.sent`."""
+    """Action: run this stage's layers, and forward the step to the next stage. On a GPU, only submit them.
+
+    Once the step is forwarded, call `Scheduler.sent`, or `Scheduler.answered` if there is no other stage.
+    """
 
     step: int
     control: StepControl
     token_ids: Sequence[Sequence[int]] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CollectStep:
+    """Action: wait for the step that was submitted to the GPU, and forward it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,4 +63,4 @@ class AwaitMessage:
     began_at: float
 
 
-SchedulerAction = RunStep | ProposeDraft | PrefillDraft | EncodeImage | AwaitMessage
+SchedulerAction = RunStep | CollectStep | ProposeDraft | PrefillDraft | EncodeImage | AwaitMessage

@@ -311,25 +311,20 @@ class MicroBatches:
         ready = sorted((each for each in self._micro_batches if each.is_ready), key=lambda each: each.ran_at)
         return [each.sessions for each in ready if not waited_for_prompt or each.ran_at < self._prefilled_at]
 
-    def ahead(self) -> list[tuple[int, ...]]:
-        """The sessions of each runnable micro-batch whose next decode step was submitted to the GPU in advance."""
-        return [each.sessions for each in self._micro_batches if each.is_ahead and each.is_ready]
+    def ahead(self) -> tuple[int, ...]:
+        """The sessions whose next decode step was submitted to the GPU in advance."""
+        return next((each.sessions for each in self._micro_batches if each.is_ahead), ())
 
-    def may_run_ahead(self, cache: int) -> bool:
-        """Whether the next decode step on `cache` can be submitted early.
+    def may_run_ahead(self, sessions: Sequence[int]) -> bool:
+        """Whether the next step is another plain decode step of `sessions`: nothing else runs, and no draft is due."""
+        if self._prompts or [list(each.sessions) for each in self._micro_batches] != [sessions]:
+            return False
+        lookup = self._micro_batches[0].rows[0].lookup if len(sessions) == 1 else None
+        return not (lookup and self._look_up(lookup))
 
-        False if a waiting prompt or prompt-lookup draft tokens are likely to change that step.
-        """
-        rows = self._on(cache).rows
-        lookup = rows[0].lookup if len(rows) == 1 else None
-        return not self._prompts and not (lookup and self._look_up(lookup))
-
-    def ran_ahead(self, cache: int) -> None:
-        """Record that the next decode step of the micro-batch on `cache` was submitted to the GPU in advance."""
-        self._on(cache).is_ahead = True
-
-    def _on(self, cache: int) -> _MicroBatch:
-        return next(each for each in self._micro_batches if each.cache == cache)
+    def ran_ahead(self) -> None:
+        """Record that the only micro-batch's next decode step was submitted to the GPU in advance."""
+        self._micro_batches[0].is_ahead = True
 
     def in_flight(self) -> list[tuple[int, ...]]:
         """The sessions of each micro-batch whose decode step is in the pipeline, with its tokens not yet sampled."""
@@ -350,7 +345,7 @@ class MicroBatches:
         if self._prompts or self.decoding != 1:
             return False
         (batch,) = self._micro_batches
-        if batch.is_ahead or (lookup := batch.rows[0].lookup) is None:
+        if (lookup := batch.rows[0].lookup) is None:
             return False
         return lookup.speedup < speedup or not self._look_up(lookup)
 

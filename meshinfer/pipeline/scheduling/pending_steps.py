@@ -29,6 +29,8 @@ class PendingStep:
     step: int
     control: StepControl
     issued_at: float
+    began_at: float
+    """When the first stage became free for this step, which on a GPU can be after it was issued."""
     sent_at: float
     """The time at which the first stage finished computing its layers for this step."""
     tells_time: bool = False
@@ -85,7 +87,7 @@ class PendingSteps:
         self._stages, self._later_layers, self._compile_seconds = stages, later_layers, compile_seconds
         self.timeout = StepTimeout(stages)
         self._steps: deque[PendingStep] = deque()
-        self._issued = 0
+        self._issued = self._sent = 0
         self._answered_at = 0.0
         self._chunk_answered_at = 0.0
 
@@ -96,11 +98,16 @@ class PendingSteps:
     def awaits_answer(self) -> bool:
         return bool(self._steps)
 
+    @property
+    def has_unsent(self) -> bool:
+        """Whether the first stage still computes a step."""
+        return self._sent < self._issued
+
     def issue(self, control: StepControl, now: float) -> PendingStep:
         """Assign the next step number, and record the step as in flight."""
         self._issued += 1
         self._cold.begin(now)
-        pending = PendingStep(self._issued, control, now, now, tells_time=not self._steps)
+        pending = PendingStep(self._issued, control, now, now, now, tells_time=not self._steps)
         pending.is_new_shape = bool(self._first_use_seconds) and self._shapes.is_new_step(control)
         pending.follows_chunk = any(other.chunk_tokens for other in self._steps)
         if pending.is_decode:
@@ -111,9 +118,13 @@ class PendingSteps:
         return pending
 
     def sent(self, now: float) -> None:
-        """Record that the first stage has finished the latest step. With only one stage, that step is already gone."""
-        if self._steps:
-            self._steps[-1].sent_at = now
+        """Record that the first stage has finished its oldest step. With only one stage, `answered` does that."""
+        self._sent = min(self._sent + 1, self._issued)
+        for pending in self._steps:
+            if pending.step > self._sent:
+                pending.began_at = now
+            if pending.step >= self._sent:
+                pending.sent_at = now
 
     def may_be_noticed_late(self) -> None:
         """Exclude the steps in flight from decode timing, because the busy first stage may read their replies late."""
@@ -135,7 +146,7 @@ class PendingSteps:
             oldest = self._steps[0].step if self._steps else "none"
             raise ProtocolError(f"an answer to step {step}", expected=f"one to the oldest step in flight: {oldest}")
         pending = self._steps.popleft()
-        control = pending.control
+        control, self._sent = pending.control, max(self._sent, step)
         self._cold.end(now, counts=control.samples)
         # Exclude cache lookups, resume steps and speculative steps from the timeout's averages.
         if control.cache and not (
@@ -150,9 +161,9 @@ class PendingSteps:
         if pending.chunk_tokens:
             if not pending.follows_chunk:
                 pending.seconds /= control.parts.count("compute") or self._stages
-            pending.seconds = max(pending.seconds, pending.sent_at - pending.issued_at)
+            pending.seconds = max(pending.seconds, pending.sent_at - pending.began_at)
         if pending.is_overlooked:
-            pending.seconds = pending.sent_at - pending.issued_at
+            pending.seconds = pending.sent_at - pending.began_at
         if pending.chunk_tokens or control.restore:
             self._chunk_answered_at = now
         self._answered_at = now
@@ -171,7 +182,7 @@ class PendingSteps:
             allowed = control.restore.most_seconds + UNKNOWN_SECONDS
         # Averages do not predict unusually slow steps, such as one that copies a long KV cache. So also extrapolate the
         # first stage's time for this step to the later layers.
-        allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.issued_at))
+        allowed = max(allowed, FACTOR * self._later_layers * (oldest.sent_at - oldest.began_at))
         allowed += self._paging_seconds if self._cold.left else 0.0
         allowed += max(self._compile_seconds, self._first_use_seconds * oldest.is_new_shape)
         return oldest.step, max(oldest.sent_at, self._answered_at), allowed

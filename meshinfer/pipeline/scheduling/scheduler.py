@@ -38,6 +38,7 @@ from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.errors import PipelineBroken
 from meshinfer.pipeline.scheduling.actions import (
     AwaitMessage,
+    CollectStep,
     EncodeImage,
     PrefillDraft,
     ProposeDraft,
@@ -209,13 +210,18 @@ class Scheduler:
 
     def next_action(self) -> SchedulerAction | None:
         """The next action for the runner's main loop, or None if there is nothing to do."""
+        if ahead := self._batches.ahead():
+            return self._decode_step(ahead, self._admission.free_tokens())
         if restore := self._uncollected:
             self._uncollected = None
             # Collect the results of the disk reads first, because any other step could end their session.
             return self._number(StepControl(restore=replace(restore, collects=True)))
         if not self._admit():
             return self._issue(StepControl())
-        if action := self._next_work():
+        action = self._next_work()
+        if self._pending.has_unsent and not isinstance(action, RunStep):
+            return CollectStep()
+        if action:
             return action
         if not self._running and self._has_unsent_changes:
             # Announce the ended sessions in an empty step. Otherwise the stages would hold their KV caches until the
@@ -266,9 +272,6 @@ class Scheduler:
         Every micro-batch decodes once between two prefill chunks, so a token is delayed by at most one chunk.
         """
         batches, resuming = self._batches, self._admission.resuming()
-        if (prompts or resuming) and (ahead := batches.ahead()):
-            # Finish the step that is already on the GPU first, because a session joining its batch would invalidate it.
-            return ahead[0]
         prefills = [*(number for number, each in resuming.items() if each.has_step), *prompts]
         if self.images:
             starts = {number: at for number, each in resuming.items() if (at := each.computes_from) is not None}
@@ -356,12 +359,22 @@ class Scheduler:
         return AwaitMessage(max(since + allowed - now, LEAST_WAIT_SECONDS), now)
 
     def may_run_ahead(self, control: StepControl) -> bool:
-        """Whether the GPU may start the next decode step early, because the scheduler is unlikely to change it."""
-        if self._admission.resuming() or control.wanted_drafts:
+        """Whether the next step will be the plain decode step after `control`, which is the only one in flight.
+
+        After `ran_ahead`, that step is the next action. No session may be opened or cancelled before.
+        """
+        sessions, admission = [number for number, _, _ in control.rows], self._admission
+        if control.wanted_drafts or control.saves_states or self._has_unsent_changes or len([*self._pending]) > 1:
+            return False
+        if len(sessions) < self.running or admission.free_tokens() < len(sessions):
             return False
         if (only := self._only_text()) and self.drafts.is_wanted(*only):
             return False
-        return self._batches.may_run_ahead(control.cache)
+        return self._batches.may_run_ahead(sessions)
+
+    @property
+    def is_ahead(self) -> bool:
+        return bool(self._batches.ahead())
 
     def _only_text(self) -> tuple[int, Sequence[int]] | None:
         """The number and tokens of the only running session, as input for drafting. Images become placeholder tokens.
@@ -434,16 +447,16 @@ class Scheduler:
     # --- results --------------------------------------------------------------------------------
 
     def sent(self) -> None:
-        """Record that this stage has finished its part of the latest step."""
+        """Record that this stage has finished its part of a step."""
         self._pending.sent(self._now())
 
     def drafted(self, session: int, token_ids: Sequence[int]) -> RunStep:
         """Build the decode step that verifies `token_ids`, the draft tokens that a `ProposeDraft` action produced."""
         return self._decode_step((session,), self._admission.free_tokens(), token_ids)
 
-    def ran_ahead(self, control: StepControl) -> None:
-        """Record that the engine has already submitted the decode step after `control`."""
-        self._batches.ran_ahead(control.cache)
+    def ran_ahead(self) -> None:
+        """Record that the engine has submitted the next decode step (`may_run_ahead`)."""
+        self._batches.ran_ahead()
 
     def encoded(self, action: EncodeImage, error: MeshinferError | None) -> None:
         """Record a run of the vision encoder, which counts like a prefill chunk. An `error` ends the session."""

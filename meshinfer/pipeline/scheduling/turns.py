@@ -9,7 +9,14 @@ from collections.abc import Callable
 
 from meshinfer.engine.interface import Array, EngineStage
 from meshinfer.pipeline.connections.channel import Channel, send_record
-from meshinfer.pipeline.scheduling.actions import AwaitMessage, EncodeImage, PrefillDraft, ProposeDraft, RunStep
+from meshinfer.pipeline.scheduling.actions import (
+    AwaitMessage,
+    CollectStep,
+    EncodeImage,
+    PrefillDraft,
+    ProposeDraft,
+    RunStep,
+)
 from meshinfer.pipeline.scheduling.scheduler import Scheduler
 from meshinfer.wire.records import AskLayout
 from meshinfer.wire.steps import StepControl
@@ -19,13 +26,14 @@ def take_turn(
     scheduler: Scheduler,
     stage: EngineStage,
     run_step: Callable[[int, StepControl, Array | None], None],
+    collect: Callable[[], None],
     wait: Callable[[float], bool],
     clock: Callable[[], float],
 ) -> None:
     """Carry out the next action, and report its result.
 
-    `run_step` runs the stage's layers and sends the step on. `wait` handles one message, and returns False if none came
-    in time.
+    `run_step` and `collect` carry out `RunStep` and `CollectStep`. `wait` handles one message, and returns False if none
+    came in time.
 
     Raises:
         PipelineBroken: no session can continue.
@@ -33,11 +41,14 @@ def take_turn(
 
     def run(step: RunStep) -> None:
         run_step(step.step, step.control, stage.token_array(step.token_ids) if step.token_ids else None)
-        scheduler.sent()
 
     match scheduler.next_action():
         case RunStep() as step:
             run(step)
+        case CollectStep():
+            collect()
+            if scheduler.is_ahead:
+                take_turn(scheduler, stage, run_step, collect, wait, clock)
         case ProposeDraft(session, record, token_ids):
             run(scheduler.drafted(session, scheduler.drafts.guess(session, record, token_ids)))
         case PrefillDraft(session, token_ids):
@@ -51,10 +62,16 @@ def take_turn(
             pass
 
 
-def submit_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl, tokens: Array) -> None:
-    """Queue the next decode step on the GPU while `tokens` are still being sampled, if the scheduler allows that."""
-    if scheduler.may_run_ahead(control) and stage.run_ahead(control, tokens):
-        scheduler.ran_ahead(control)
+def prepare_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl) -> Callable[[Array], None] | None:
+    """A function that submits the decode step after `control` with its sampled tokens, if scheduler and engine agree."""
+    if not (stage.is_asynchronous and scheduler.may_run_ahead(control) and (submit := stage.prepare_ahead(control))):
+        return None
+
+    def go_on(tokens: Array) -> None:
+        submit(tokens)
+        scheduler.ran_ahead()
+
+    return go_on
 
 
 def reply_with_layout(scheduler: Scheduler, request: AskLayout, channel: Channel) -> None:

@@ -8,8 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 from unittest.mock import patch
 
 import mlx.core as mx
@@ -24,17 +23,12 @@ from meshinfer.engine.mlx.loading.structure import Structure, arrays_in
 from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import MlxStage
-from meshinfer.pipeline.connections.channel import Channel
-from meshinfer.pipeline.connections.counters import RunnerCounters
-from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened
-from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.placement import DIRECT, Placement, Seat
-from meshinfer.wire.frames import Frame, FrameKind
-from meshinfer.wire.records import ORIGIN_RECORDS, RUNNER_RECORDS, OpenSession, OriginRecord, RunnerRecord
-from meshinfer.wire.runner_control import LoadSeat, Rebind, StepsInFlight
+from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from tests.engine.mlx.tiny_models import VOCABULARY
-from tests.pipeline.resume_kit import CHUNK, INSTANCE, Origin, sharp_model
+from tests.pipeline.resume_kit import CHUNK, INSTANCE, sharp_model
+from tests.pipeline.seat_loops import SeatLoops
 
 on_a_cpu = pytest.mark.skipif(mx.default_device().type != mx.DeviceType.cpu, reason="only a CPU has both paths")
 
@@ -54,26 +48,8 @@ def compilation(*, on: bool) -> Generator[None]:
         (mx.enable_compile if uses_gpu_path() else mx.disable_compile)()
 
 
-class _Channel:
-    def __init__(self, role: str, seat: int, deliver: Callable[[Frame], Any] | None = None) -> None:
-        self.role, self.seat, self.peer, self.is_open = role, seat, role, True
-        self.dialled = deliver is not None and role != "origin"
-        self._deliver = deliver
-
-    def start(self, *_given: Any) -> None: ...
-
-    def end(self, _reason: str) -> None: ...
-
-    def finish(self, _reason: str) -> None: ...
-
-    def send(self, frame: Frame) -> bool:
-        assert self._deliver is not None
-        self._deliver(frame)
-        return True
-
-
-class Instance:
-    """A tiny model with one stage for each of `gpu`, which tells its path. Sending a step runs the next stage."""
+class Instance(SeatLoops):
+    """A tiny model with one stage for each of `gpu`, which tells its path."""
 
     def __init__(
         self,
@@ -87,7 +63,7 @@ class Instance:
         micro_batches: int = 1,
         grammars: Any = None,
     ) -> None:
-        self._name, self._dtype, self._grammars = name, dtype, grammars
+        self._name, self._dtype = name, dtype
         self.gpu = list(gpu)
         self.seat = 0
         """The one that is running."""
@@ -106,12 +82,7 @@ class Instance:
             activations=activations,
         )
         in_flight = StepsInFlight(micro_batches, len(gpu))
-        self._load = LoadSeat("", INSTANCE, 1, placement, 0, "127.0.0.1", CHUNK, 0, in_flight=in_flight)
-        self.steppers = [self._stepper(seat) for seat in range(len(gpu))]
-        self.origin = Origin([])
-        self.records: list[RunnerRecord] = []
-        self._clock = itertools.count(1000, 0.001)
-        self._link()
+        super().__init__(LoadSeat("", INSTANCE, 1, placement, 0, "127.0.0.1", CHUNK, 0, in_flight=in_flight), grammars)
 
     def use_draft(self, model: Any) -> None:
         with path(gpu=self.gpu[0]):
@@ -119,44 +90,11 @@ class Instance:
             self.steppers[0].draft = DraftModel(seat, 256, VOCABULARY)
         self._link()
 
-    def open(self, *records: OpenSession) -> None:
-        for record in records:
-            self.origin.records[record.session_id], self.origin.emitted[record.session_id] = record, []
-            self.send(replace(record, epoch=self._load.epoch))
-
-    def send(self, record: OriginRecord) -> None:
-        frame = Frame(FrameKind.RECORD, 0, 0, ORIGIN_RECORDS.encode(record))
-        self._mailboxes[0].put(Arrived(self._origins[0], frame))
-
-    def tokens(self, record: OpenSession) -> list[int]:
-        return self.origin.emitted[record.session_id]
-
-    def work(self, until: Callable[[], bool] = lambda: False) -> None:
-        """Run until the condition holds, or nothing is left to do."""
-        with self._at(0):
-            while not until():
-                self._loops[0]._work()
-                if not cast("Any", self._loops[0].scheduler).has_work:
-                    return
-
-    def run(self, *records: OpenSession) -> list[list[int]]:
-        self.open(*records)
-        self.work()
-        return [self.tokens(record) for record in records]
-
-    def next_epoch(self, lost: int | None = None, *, gpu: bool = True) -> None:
-        """Reopen all unfinished sessions, after replacing the seat `lost` by one on that path."""
-        self._load = replace(self._load, epoch=self._load.epoch + 1)
-        for seat, loop in enumerate(self._loops):
-            self._mailboxes[seat].put(Rebind(self._load.epoch, self._load.placement, seat))
-            with self._at(seat):
-                loop.run()
+    def next_epoch(self, lost: int | None = None, *, gpu: bool = True, **changes: Any) -> None:
+        """The seat `lost` is replaced by one on that path."""
         if lost is not None:
             self.gpu[lost] = gpu
-            self.steppers[lost] = self._stepper(lost)
-        self._link()
-        for record in self.origin.unfinished(self._load.epoch):
-            self.send(record)
+        super().next_epoch(lost, **changes)
 
     @contextmanager
     def _at(self, seat: int) -> Generator[None]:
@@ -172,43 +110,6 @@ class Instance:
         with self._at(seat):
             loaded = LoadedSeat(Stage(model, own.start, own.end), self._name, VOCABULARY, 0)
             return MlxStage(loaded, max_rows=1, max_tokens=1, context_tokens=1)
-
-    def _hear(self, frame: Frame) -> None:
-        self.records.append(record := RUNNER_RECORDS.decode(frame.control, 1 << 20))
-        self.origin.hear("origin", record)
-
-    def _link(self) -> None:
-        last = len(self.gpu) - 1
-        self._mailboxes = [Mailbox() for _ in self.gpu]
-        self._origins: list[Any] = [_Channel("origin", -1, self._hear) for _ in self.gpu]
-        self._loops: list[SeatLoop] = []
-        channels = [[origin] for origin in self._origins]
-        for source in range(last + 1 if last else 0):
-            target, role = (source + 1, "activations") if source < last else (0, "samples")
-            incoming = cast("Channel", _Channel(role, source))
-            channels[target].append(incoming)
-            channels[source].append(_Channel(role, target, self._delivery(target, incoming)))
-        for seat, stepper in enumerate(self.steppers):
-            with self._at(seat):
-                load, mailbox = replace(self._load, seat_index=seat), self._mailboxes[seat]
-                counters = RunnerCounters(clock=self._clock.__next__)  # the same order of steps in every run
-                self._loops.append(SeatLoop(load, stepper, mailbox, counters, lambda _: None, self._grammars))
-        for seat in reversed(range(last + 1)):
-            with self._at(seat):
-                for channel in channels[seat]:
-                    self._loops[seat]._handle(Opened(channel))
-                if not last:
-                    self._loops[seat]._linked()
-
-    def _delivery(self, seat: int, channel: Channel) -> Callable[[Frame], None]:
-        def deliver(frame: Frame) -> None:
-            if seat == 0:
-                self._mailboxes[0].put(Arrived(channel, frame))
-            else:
-                with self._at(seat):
-                    self._loops[seat]._handle(Arrived(channel, frame))
-
-        return deliver
 
 
 class DeviceLog:

@@ -245,7 +245,7 @@ def test_half_precision_logits_are_accepted() -> None:
 def test_numpy_has_the_random_numbers_of_mlx(count: int) -> None:
     for key in (0, 2**64 - 1, token_seed(7, count)):
         theirs = mx.random.uniform(shape=(count,), key=mx.random.key(key))
-        assert uniform_noise(key, count).tolist() == theirs.tolist()
+        assert uniform_noise([0, key], count)[1].tolist() == theirs.tolist()
 
 
 @pytest.mark.parametrize("top_k", [1, 2, 20])

@@ -186,7 +186,7 @@ def asked_for(steps: int, *, accepts: bool, draft_seconds: float) -> list[int]:
         drafted, confidences = (0,) * control.wanted_drafts, (0.95,) * control.wanted_drafts
         answer = StepAnswer(tokens, draft_tokens=drafted, draft_seconds=seconds, draft_confidences=confidences)
         times.observe(count, 0.1 + 0.01 * count, after_rollback=False)
-        drafting.verified(PendingStep(1, control, 0.0, 0.0), answer, None)
+        drafting.verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
         position += len(tokens)
         numbers.append(control.wanted_drafts)
     return numbers
@@ -203,7 +203,7 @@ def test_invalid_draft_tokens_are_refused(drafted: tuple[int, ...]):
     control = StepControl(cache=1, rows=((1, 5, 1),), samples=True, feeds_head=True, wanted_drafts=2)
     answer = StepAnswer((SampledToken(1, 0),), draft_tokens=drafted)
     with pytest.raises(ProtocolError, match="confidences" if drafted == (1,) else "draft tokens"):
-        HeadDrafting(VOCABULARY, StepTimes()).verified(PendingStep(1, control, 0.0, 0.0), answer, None)
+        HeadDrafting(VOCABULARY, StepTimes()).verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
 
 
 @pytest.mark.usefixtures("three_drafts")

@@ -132,6 +132,23 @@ class SequenceTable:
             cache.length += counts[row] if counts else tokens.shape[1]
         return results
 
+    def prepare_decode(
+        self, caches: Sequence[KvSequence], images: ImageBatch | None
+    ) -> Callable[[list[int]], Array] | None:
+        """Prepare the next decode step of caches that have just run, as `RangeContext.prepare_decode` does."""
+        self.prepare(caches, len(caches))
+        seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
+        if (submit := self.context.prepare_decode(seq_ids, [cache.length for cache in caches], images)) is None:
+            return None
+
+        def run(tokens: list[int]) -> Array:
+            results = submit(tokens)
+            for cache in caches:
+                cache.length += 1
+            return results
+
+        return run
+
     def verify(
         self, cache: KvSequence, tokens: Array, hidden: Array | None, width: int, images: ImageBatch | None
     ) -> Array:

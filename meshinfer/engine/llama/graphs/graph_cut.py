@@ -39,7 +39,7 @@ _OF_TOKENS = ("engram_rows",)
 _SPARE_TENSORS = 128
 """Number of tensor slots reserved in each graph for the tensors that meshinfer adds.
 
-It needs one for each value passed between stages, one for each n-gram lookup, and three more.
+It needs one for each value passed between stages, one for each n-gram lookup, and six more.
 """
 
 
@@ -137,13 +137,6 @@ class GraphCut:
         self._layers, self._embedding, self._absent = layers, embedding, absent
         self._tokens = np.zeros(most_tokens, np.int32)
         self._inputs = {stream: np.zeros((most_tokens, stream.width), np.float32) for stream in layers.inputs}
-        self._outputs = {
-            stream: self._inputs[stream]
-            if stream in self._inputs
-            else np.zeros((most_tokens, stream.width), np.float32)
-            for stream in layers.outputs
-        }
-        self._output_addresses = {stream: array.ctypes.data for stream, array in self._outputs.items()}
         self._buffers: dict[int, int] = {}
         for array in (self._tokens, embedding, *self._inputs.values()):
             buffer = ggml.host_buffer(array.ctypes.data, array.nbytes, holds_weights=array is embedding)
@@ -151,10 +144,8 @@ class GraphCut:
             self._buffers[array.ctypes.data] = buffer
         self._entry_distances: dict[bool, int] = {}
         """Byte offset of the entry node from the embedding lookup, keyed by whether the graph is for an image."""
-        self._exits: dict[CarriedStream, tuple[int, int]] = {}
-        """The (graph node, element count) of each output stream that this stage computes for the next stage."""
-        self._unused: list[CarriedStream] = []
-        """Output streams that the latest graph lacks, because it is for an image. They are sent as zeros."""
+        self._exits: dict[CarriedStream, int] = {}
+        """The graph node of each output stream that this stage computes. An image's graph lacks some, which are sent as zeros."""
         self._graph_tokens = 0
 
     def feed(self, first: int, tokens: list[int], hidden: NDArray[np.float32] | None) -> None:
@@ -177,23 +168,28 @@ class GraphCut:
             if node == ENTRY and stream.width == width:
                 features[:, :width] = self._inputs[stream][: len(features)]
 
-    def finish(self, tokens: int) -> None:
-        """Copy the output streams from the device after a micro-batch of `tokens` tokens."""
+    def check(self, tokens: int) -> None:
+        """Raise an error unless the latest graph is for a whole micro-batch of `tokens` tokens."""
         if self._graph_tokens != tokens:
             raise MeshinferError(f"llama.cpp divided a batch of {tokens} tokens, which mixes up a stage's rows")
-        for stream in self._unused:
-            self._outputs[stream][:tokens] = 0
-        for stream, (tensor, size) in self._exits.items():
-            if size != tokens * stream.width:
-                raise _unexpected(stream)
-            ggml.read_tensor(tensor, self._output_addresses[stream], 0, size * 4)
 
     def read(self, first: int, hidden: NDArray[np.float32]) -> None:
         """Fill `hidden` with the output of the finished micro-batch, from its row `first` on."""
         column = 0
-        for stream, array in self._outputs.items():
-            hidden[:, column : column + stream.width] = array[first : first + len(hidden)]
+        for stream in self._layers.outputs:
+            own = hidden[:, column : column + stream.width]
             column += stream.width
+            if stream in self._inputs:
+                own[:] = self._inputs[stream][first : first + len(own)]
+            elif stream not in self._exits:
+                own[:] = 0
+            elif prod(_at(self._exits[stream]).ne) != self._graph_tokens * stream.width:
+                raise _unexpected(stream)
+            else:
+                target = own if own.flags.c_contiguous else np.empty_like(own)
+                ggml.read_tensor(self._exits[stream], target.ctypes.data, 4 * first * stream.width, target.nbytes)
+                if target is not own:
+                    own[:] = target
 
     def cut(self, graph: Graph) -> list[int]:
         """Connect a new graph to the neighbouring stages. Returns the nodes that receive the input streams."""
@@ -210,11 +206,9 @@ class GraphCut:
         features = _features(lookup)
         lacking = _OF_TOKENS if features else ()
         made = [stream for stream in layers.outputs if stream not in layers.inputs]
-        self._unused = [stream for stream in made if stream.node in lacking]
-        exits = {
+        self._exits = exits = {
             each: self._find(graph, lookup, each, layers.outputs[each]) for each in made if each.node not in lacking
         }
-        self._exits = {stream: (each, prod(_at(each).ne)) for stream, each in exits.items()}
         taken = {stream: node for stream, node in layers.inputs.items() if node and stream.node not in lacking}
         entries = {stream: self._find(graph, lookup, stream, node) for stream, node in taken.items()}
         for stream, entry in entries.items():

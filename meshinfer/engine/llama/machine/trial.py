@@ -41,7 +41,7 @@ def _logits(directory: Path, offload: Offload) -> NDArray[np.float32]:
     parameters.n_threads = parameters.n_threads_batch = 1
     with (
         closing(load_range(directory, 0, _LAYERS, offload)) as layers,
-        closing(RangeContext(layers, parameters)) as context,
+        closing(RangeContext(layers, parameters, is_lazy=True)) as context,
     ):
         rows = [context.run([0], [0], tokens[:, :PROMPT_TOKENS], logits="all")]
         rows += [context.run([0], [at], tokens[:, at : at + 1]) for at in range(PROMPT_TOKENS, tokens.size)]

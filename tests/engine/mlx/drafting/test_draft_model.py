@@ -158,6 +158,6 @@ def test_drafting_ahead_saves_the_next_draft_and_changes_none(sampling: Sampling
         count = 3 if len(were_ready) % 3 else 1  # every third step is cut short
         sampled = StepAnswer(tuple(SampledToken(1, token, "") for token in answer[done : done + count]))
         control = StepControl(cache=1, rows=((1, len(tokens) - 1, 3),), samples=True)
-        source.verified(PendingStep(1, control, 0.0, 0.0), sampled, 1.0)
+        source.verified(PendingStep(1, control, 0.0, 0.0, 0.0), sampled, 1.0)
         done += count
     assert were_ready[:6] == [False, True, True, False, True, True]

@@ -66,7 +66,7 @@ def request(number: int, prompt_tokens: int, count: int, sampling: Sampling = SE
 def plain_answers(name: str, *records: OpenSession) -> list[list[int]]:
     """The tokens of each session alone, without steps ahead and without the prefix cache."""
     instance = Instance(name, [False])
-    instance.steppers[0].run_ahead = lambda *_: False  # type: ignore[method-assign]
+    instance.steppers[0].prepare_ahead = lambda *_: None  # type: ignore[method-assign]
     return [instance.run(replace(record, shares_caches=False, guesses=False))[0] for record in records]
 
 
@@ -293,7 +293,7 @@ def test_prefix_cache_is_right_after_stops_and_a_cancellation(name: str):
     instance.work(lambda: len(instance.tokens(records[2])) == 27)
     instance.send(CancelSession(records[2].session_id))
     instance.work()
-    answers[2] = answers[2][:27]
+    answers[2] = answers[2][:28]  # with the token of the step in flight
     assert [instance.tokens(record) for record in records] == answers
 
     texts = [(*record.token_ids, *answer[:-1]) for record, answer in zip(records, answers, strict=True)]
@@ -351,8 +351,8 @@ def logits_of_steps(seat: LoadedSeat, *, gpu: bool) -> mx.array:
     for position in range(8, 14):
         control = StepControl((), 2, ((1, position, 1),), samples=True)
         logits.append(stepper.run(control, mx.array([[position]])))
-        if gpu:
-            stepper.run_ahead(control, mx.array([position + 1 + position % 2]))
+        if submit := stepper.prepare_ahead(control):
+            submit(mx.array([position + 1 + position % 2]))
     return mx.concatenate(logits)
 
 

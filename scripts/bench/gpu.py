@@ -1,0 +1,241 @@
+"""The main job at a GPU's speed: meshinfer from a fresh home, beside `llama-server`, both over HTTP.
+
+    python -m scripts.bench.gpu [--model hybrid-moe] [--parts one cable wifi failover] [--rounds 3] [--llama DIRECTORY]
+
+It uses the GPU that llama.cpp finds, and otherwise an emulated one (`paced_gpu.c`), which only takes an RTX 5090's time.
+On a real GPU, `--llama` names a build of `llama-server` and `ggml-rpc-server` that can use it. All nodes share the one GPU.
+The part `wifi` needs root.
+
+The sides take turns. The rival runs once for each set of `--flags`, and its best median counts in each row. meshinfer has no
+flags but the engine and the split, and is loaded anew for each long prompt, so that the growth of its KV pool counts.
+The GPU's limit is the rate of llama.cpp's steps if they are queued back to back, without sampling.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import random
+import statistics
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Generator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from meshinfer.base.ids import ModelId
+from meshinfer.base.units import GIB
+from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
+from scripts.bench import assets
+from scripts.bench.gguf_shapes import WHOLE_DEPTH, whole_depth_gguf
+from scripts.bench.rivals_wifi import HTTP, llama_server
+from scripts.bench.second_laptop import WORDS
+from scripts.bench.tables import header, note, processor, row, spread
+from tests.engine.llama.faulty_gpu import build_backend
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.machines import OneMachine
+from tests.tools.real_agents.wifi import Radio, WifiLaptops
+
+OURS = "meshinfer"
+FLAGS = ("-ub 2048", "-ub 2048 -bs -cram 0")
+SAMPLING = {"temperature": 1.0, "top_k": 20, "top_p": 0.95, "min_p": 0.0}
+SHORT_TOKENS, ANSWER_TOKENS, TURN_TOKENS = 32, 256, 500
+CLIENTS, CLIENT_PROMPT_TOKENS, CLIENT_ANSWER_TOKENS = 8, 256, 128
+WIFI = Radio(bits_per_second=300e6)
+
+Figures = dict[str, float]
+"""Tokens per second, by the title of their row."""
+
+
+@dataclass(frozen=True)
+class Side:
+    url: str
+    model: str = ""
+    reload: Callable[[], object] = lambda: None
+
+    def stream(self, prompt: str, tokens: int, on_token: Callable[[int], object] = lambda _: None) -> list[float]:
+        """The seconds from the request to each event with text."""
+        body = {"model": self.model, "prompt": prompt, "max_tokens": tokens, "ignore_eos": True, "stream": True}
+        began, times = time.monotonic(), list[float]()
+        with HTTP.stream("POST", f"{self.url}/v1/completions", json=body | SAMPLING) as response:
+            for line in response.raise_for_status().iter_lines():
+                if line.startswith("data: {") and json.loads(line[6:])["choices"][0]["text"]:
+                    times.append(time.monotonic() - began)
+                    on_token(len(times))
+        return times
+
+    def rates(self, prompt: str, new_tokens: int) -> tuple[float, float]:
+        """Of prefill and of decode."""
+        first, *_, last = self.stream(prompt, ANSWER_TOKENS)
+        return new_tokens / first, (ANSWER_TOKENS - 1) / (last - first)
+
+
+def text(tokens: int) -> str:
+    return " ".join(random.choices(WORDS, k=tokens))
+
+
+def short(side: Side) -> Figures:
+    return {"decode": side.rates(text(SHORT_TOKENS), SHORT_TOKENS)[1]}
+
+
+def long(tokens: int, side: Side) -> Figures:
+    side.reload()
+    side.stream(text(SHORT_TOKENS), 2)
+    prefill, decode = side.rates(prompt := text(tokens), tokens)
+    turn = TURN_TOKENS / side.stream(f"{prompt} {text(TURN_TOKENS)}", 2)[0]
+    return {f"prefill of {tokens:,}": prefill, f"decode at {tokens:,}": decode, f"next turn at {tokens:,}": turn}
+
+
+def crowd(side: Side) -> Figures:
+    prompts, began = [text(CLIENT_PROMPT_TOKENS) for _ in range(CLIENTS)], time.monotonic()
+    with ThreadPoolExecutor(CLIENTS) as threads:
+        list(threads.map(partial(side.stream, tokens=CLIENT_ANSWER_TOKENS), prompts))
+    return {f"{CLIENTS} clients": CLIENTS * CLIENT_ANSWER_TOKENS / (time.monotonic() - began)}
+
+
+def race(
+    title: str, sides: Mapping[str, Side], jobs: Sequence[Callable[[Side], Figures]], rounds: int, limits: Figures
+) -> None:
+    for side in sides.values():
+        side.stream(text(CLIENT_PROMPT_TOKENS), SHORT_TOKENS)
+    for job in jobs:
+        found: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+        for turn in range(rounds):
+            for name in list(sides)[:: -1 if turn % 2 else 1]:
+                figures = job(sides[name])
+                note(f"  {name}: {', '.join(f'{what} {rate:.0f}' for what, rate in figures.items())}")
+                for what, rate in figures.items():
+                    found[what][name].append(rate)
+        for what, by_side in found.items():
+            ours, best = by_side.pop(OURS), max(by_side.values(), key=statistics.median, default=[])
+            ratios = (own / other for own, other in zip(ours, best, strict=False))
+            share = f"{statistics.median(ours) / limits[what]:.2f} of {limits[what]:.0f}" if what in limits else ""
+            row(f"{title}: {what}", spread(ours, 0), spread(best, 0), spread(ratios, 2), share)
+
+
+@dataclass(frozen=True)
+class Bench:
+    given: argparse.Namespace
+    file: Path
+    model: ModelId
+    device: str
+
+    @contextmanager
+    def mesh[M: OneMachine](self, machines: Callable[[Path], M], nodes: int) -> Generator[AgentGroup[M]]:
+        with agent_group(machines, assets.STORE, 0, self.given.memory * GIB) as group:
+            group.reserve, group.options, group.keeps_logs = (), (), self.given.keep_logs
+            for index in range(nodes):
+                group.start(f"n{index}")
+            group.wait_settled()
+            yield group
+
+    def ours(self, group: AgentGroup[Any]) -> Side:
+        """Load the model on the first node, or on the first two."""
+        url, nodes, layers = group.agents["n0"].url, group.node_ids()[:2], WHOLE_DEPTH[self.given.model].layers
+        body = {"model_id": self.model, "engine": self.given.engine}
+        body |= {"nodes": nodes, "layers": [f"{nodes[1]}={layers // 2}"]} if nodes[1:] else {}
+
+        def load() -> None:
+            group.free()
+            last = HTTP.post(f"{url}/loads", json=body).raise_for_status().text.splitlines()[-1]
+            assert json.loads(last).get("phase") == "ready", last
+
+        load()
+        return Side(url, self.model, load)
+
+    def compare(
+        self, title: str, machines: Callable[[Path], OneMachine], nodes: int, *jobs: Callable[[Side], Figures]
+    ) -> None:
+        programs = self.given.llama or assets.llama_cpp("llama-server", "ggml-rpc-server")
+        limits = self.limits() if nodes == 1 and self.given.flags else {}
+        with self.mesh(machines, nodes) as group, ExitStack() as running:
+            sides = {OURS: self.ours(group)}
+            for flags in self.given.flags:
+                words = f"-c {max(self.given.tokens) + 4096} -np {CLIENTS} -kvu -fit off {flags}"
+                words += f" --device {self.device}" if nodes == 1 else f" --device RPC0,{self.device} -ts 1,1"
+                remote = f"--device {self.device}" * (nodes > 1)
+                sides[flags] = Side(
+                    running.enter_context(llama_server(programs, self.file, words, group.machines, remote))
+                )
+            race(title, sides, jobs, self.given.rounds, limits)
+
+    def limits(self) -> Figures:
+        command = sys.executable, "-m", "scripts.bench.gpu_limit", self.model, *map(str, self.given.tokens)
+        return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+
+    def failover(self) -> tuple[float, float]:
+        """The pause when the second of two stages is killed beside a spare node, and the mesh's prediction of it."""
+        with self.mesh(OneMachine, 3) as group:
+            side, predicted = self.ours(group), list[float]()
+
+            def kill(tokens: int) -> None:
+                if tokens == ANSWER_TOKENS:
+                    failovers = get(group.agents["n0"], "/topology/losses")["failovers"]
+                    lost = next(each for each in failovers if each["node_id"] == group.agents["n1"].node_id)
+                    note(f"  {lost}")
+                    predicted.append(lost["pause_seconds"])
+                    group.kill("n1")
+
+            def has_standby() -> bool:
+                failovers = get(group.agents["n0"], "/topology/losses")["failovers"]
+                return all(
+                    seat["standby"] == "ready" for each in failovers for seat in each["seats"][:1] if seat["seat_index"]
+                )
+
+            wait_for("the spare node has its standby", 120, has_standby)
+            times = side.stream(text(min(self.given.tokens)), 4 * ANSWER_TOKENS, kill)
+        return max(later - earlier for earlier, later in pairwise(times)), predicted[0]
+
+
+def find_gpu() -> dict[str, str]:
+    """The id and the name of llama.cpp's first GPU. Without one, the emulated GPU is installed for child processes."""
+    command = sys.executable, "-m", "scripts.bench.gpu_limit"
+    if not (found := json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)):
+        library = build_backend(
+            Path(__file__).with_name("paced_gpu.c"), assets.ASSETS, "-O3", "-ffast-math", "-march=native"
+        )
+        os.environ |= {BACKEND_VARIABLE: str(library), "MESHINFER_CHECK_GPUS": "false"}
+        return find_gpu() | {"name": "An emulated RTX 5090"}
+    return found
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default="hybrid-moe", choices=WHOLE_DEPTH)
+    parser.add_argument("--experts", type=int, default=0, help="stored experts in each layer")
+    parser.add_argument("--engine", default="llama", choices=("llama", "mlx"))
+    parser.add_argument("--parts", nargs="+", default=["one", "cable", "wifi", "failover"])
+    parser.add_argument("--tokens", nargs="+", type=int, default=[32_768, 100_000], help="of the long prompts")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--flags", nargs="*", default=FLAGS, help="of the rival; none: measure only meshinfer")
+    parser.add_argument("--llama", metavar="DIRECTORY", type=Path)
+    parser.add_argument("--memory", type=int, default=16, help="GiB that each node offers")
+    parser.add_argument("--keep-logs", action="store_true")
+    given = parser.parse_args()
+    gpu, file = find_gpu(), whole_depth_gguf(given.model, experts=given.experts)
+    bench = Bench(given, file, assets.imported(file)[0], gpu["id"])
+    print(f"{gpu['name']}; {processor()}.\n")
+    header(f"{WHOLE_DEPTH[given.model].title}, tokens/s", OURS, "llama-server", "ratio", "share of the GPU's limit")
+    if "one" in given.parts:
+        bench.compare("one GPU", OneMachine, 1, short, crowd, *(partial(long, each) for each in given.tokens))
+    if "cable" in given.parts:
+        bench.compare("two on a fast link", OneMachine, 2, short, partial(long, min(given.tokens) // 2))
+    if "wifi" in given.parts:
+        bench.compare("two on Wi-Fi", partial(WifiLaptops, radio=WIFI), 2, short, partial(long, min(given.tokens) // 2))
+    if "failover" in given.parts:
+        pauses, predictions = zip(*(bench.failover() for _ in range(given.rounds)), strict=True)
+        print(
+            f"\nA failover at {min(given.tokens):,} tokens pauses for {spread(pauses)} s; predicted: {spread(predictions)} s."
+        )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,195 @@
+"""llama.cpp's steps overlap with the host's work on a GPU, and that changes no token.
+
+The test's own GPU fills a result with NaN until the host has waited for it.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.engine.cpu_sampling import BLOCK
+from meshinfer.engine.interface import find_engine
+from meshinfer.engine.llama.library import lc
+from meshinfer.pipeline.caching import rolling_snapshots
+from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
+from meshinfer.prefix_cache.store import BlockStore
+from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
+from meshinfer.wire.records import CancelSession, OpenSession, Sampling, Token
+from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
+from meshinfer.wire.steps import SessionStart, StepControl
+from tests.engine.llama.faulty_gpu import any_gpu, linux_only
+from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, write_gguf_model
+from tests.pipeline.resume_kit import INSTANCE, wanted
+from tests.pipeline.seat_loops import SeatLoops
+
+pytestmark = [pytest.mark.gpu, linux_only]
+
+LAYERS, CHUNK_TOKENS = 4, 64
+SEEDED = Sampling(seed=0, temperature=2, top_k=20, top_p=0.95)
+RECIPES: dict[str, dict[str, Any]] = {"llama": {}, "qwen35": {"full_attention_interval": 2}, "step35": {}}
+"""With only attention, with recurrent states, and with sliding windows."""
+
+
+@pytest.fixture(scope="module")
+def gpu(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with any_gpu(tmp_path_factory.mktemp("gpu")) as device_id:
+        yield device_id
+
+
+class Instance(SeatLoops):
+    def __init__(
+        self,
+        directory: Path,
+        gpu: str,
+        cuts: Sequence[int] = (),
+        micro_batches: int = 1,
+        context: int = 512,
+        **fields: Any,
+    ) -> None:
+        seats = tuple(
+            Seat(NodeId(f"node{start}"), start, end, engine="llama", offload=Offload((DeviceLayers(gpu, end - start),)))
+            for start, end in itertools.pairwise([0, *cuts, LAYERS])
+        )
+        placement = Placement(ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats, snapshots=8)
+        placement, in_flight = replace(placement, kv_cache="f32", **fields), StepsInFlight(micro_batches, len(seats))
+        self.store = BlockStore(None)
+        super().__init__(
+            LoadSeat(str(directory), INSTANCE, 1, placement, 0, "127.0.0.1", CHUNK_TOKENS, 0, in_flight=in_flight)
+        )
+
+    def _stepper(self, seat: int) -> Any:
+        load = replace(self._load, seat_index=seat)
+        stage: Any = find_engine("llama").load(load, lambda *_: None, lambda: False)
+        stage.use_disk(DiskCache.of_seat(self.store, load, stage.block_format))
+        return stage
+
+
+class Model:
+    def __init__(self, recipe: str, directory: Path, gpu: str) -> None:
+        self._where = write_gguf_model(recipe, directory, layers=LAYERS, keys=RECIPES[recipe]), gpu
+        self._plain = self.instance()
+        self._plain.steppers[0].is_asynchronous = False
+
+    def instance(self, *arguments: Any, **options: Any) -> Instance:
+        return Instance(*self._where, *arguments, **options)
+
+    def answers(self, *records: OpenSession) -> list[list[int]]:
+        """The tokens of each session alone, with each step collected at once."""
+        return [self._plain.run(replace(record, shares_caches=False, guesses=False))[0] for record in records]
+
+
+@pytest.fixture(scope="module", params=RECIPES)
+def model(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, gpu: str) -> Model:
+    return Model(request.param, tmp_path_factory.mktemp("model") / "model", gpu)
+
+
+def request(number: int, prompt_tokens: int, count: int, sampling: Sampling = SEEDED, **changed: Any) -> OpenSession:
+    prompt = [(number + 7 * n * number + n * n) % LLAMA_VOCABULARY for n in range(prompt_tokens)]
+    record = wanted(number, prompt, count, replace(sampling, seed=number))
+    return replace(record, **{"guesses": False, "stores_cache": True} | changed)
+
+
+def events_of(instance: Instance, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """A log of the calls that submit to the GPU or wait for it, of tokens that are sent, and of stored blocks."""
+    events: list[str] = []
+    for owner, name, event in (
+        (lc, "llama_decode", "submit"),
+        (lc, "llama_synchronize", "wait"),
+        (lc, "llama_state_seq_get_data_ext", "wait"),
+        (instance.store, "put", "block"),
+    ):
+        call = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, call=call, event=event, **k: events.append(event) or call(*a, **k))
+    hear = instance.origin.hear
+    monkeypatch.setattr(
+        instance.origin, "hear", lambda *a: events.extend(["token"] * isinstance(a[1], Token)) or hear(*a)
+    )
+    return events
+
+
+@pytest.mark.parametrize(("sessions", "micro_batches"), [(1, 1), (3, 1), (2, 2)])
+def test_tokens_are_sent_while_the_next_step_runs(
+    model: Model, sessions: int, micro_batches: int, monkeypatch: pytest.MonkeyPatch
+):
+    samplings = SEEDED, replace(SEEDED, presence_penalty=1.0, top_logprobs=2), Sampling(seed=0, temperature=0)
+    records = [request(n, 5 * n, 24, samplings[n - 1], stores_cache=False) for n in range(1, sessions + 1)]
+    answers, instance = model.answers(*records), model.instance(micro_batches=micro_batches)
+    instance.open(*records)
+    instance.work(lambda: all(len(instance.tokens(record)) >= 4 for record in records))
+    events, step = events_of(instance, monkeypatch), ["wait", "submit", *["token"] * (sessions // micro_batches)]
+    instance.work(lambda: len(events) >= 8 * len(step))
+    assert events == 8 * step
+    instance.work()
+    assert [instance.tokens(record) for record in records] == answers
+
+
+def test_blocks_are_copied_while_the_next_chunk_runs(model: Model, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(rolling_snapshots, "BYTES_PER_SECOND", 1)  # a snapshot waits for the GPU
+    record, instance = request(1, 3 * BLOCK_TOKENS + 9, 8), model.instance()
+    answers, events = model.answers(record), events_of(instance, monkeypatch)
+    assert instance.run(record) == answers
+    assert events[:7] == ["submit", "submit", "submit", "block", "submit", "submit", "block"]
+    restarted = model.instance()
+    restarted.steppers[0].use_disk(instance.steppers[0].disk)
+    assert restarted.run(record) == answers
+    assert restarted.origin.cached[record.session_id] >= 3 * BLOCK_TOKENS
+
+
+def test_the_gpu_reduces_the_logits(model: Model):
+    stage, start = model.instance().steppers[0], SessionStart(1, "0" * 32, "origin", 1, 0, 1, (), SEEDED)
+    control = StepControl(cache=1, rows=((1, 0, 1),), samples=True, started=(start,))
+    logits, maxima = stage.run(control, stage.token_array([[5]])).read()
+    assert maxima.size
+    assert maxima.tolist() == np.reshape(logits[:, : maxima.size * BLOCK], (1, -1, BLOCK)).max(axis=2).tolist()
+
+
+def test_sessions_stop_and_are_cancelled_with_a_step_in_flight(model: Model):
+    records = [request(n, 30 + 3 * n, 30) for n in (1, 2, 3)]
+    answers = model.answers(*records)
+    end = next(index for index in range(5, 20) if answers[0][index] not in answers[0][:index])
+    records[0], answers[0] = replace(records[0], stop_token_ids=(answers[0][end],)), answers[0][: end + 1]
+    instance = model.instance()
+    instance.open(*records)
+    instance.work(lambda: len(instance.tokens(records[2])) == 25)
+    instance.send(CancelSession(records[2].session_id))
+    instance.work()
+    answers[2] = answers[2][:26]  # with the token of the step in flight
+    assert [instance.tokens(record) for record in records] == answers
+
+    texts = [(*record.token_ids, *answer[:-1]) for record, answer in zip(records, answers, strict=True)]
+    turns = [replace(request(4 + n, 1, 8), token_ids=(*text, 1, 2)) for n, text in enumerate(texts)]
+    assert instance.run(*turns) == model.answers(*turns)
+    assert [instance.origin.cached[turn.session_id] for turn in turns] == [len(text) for text in texts]
+
+
+def test_sessions_are_preempted_with_a_step_in_flight(model: Model, caplog: pytest.LogCaptureFixture):
+    caplog.set_level("INFO", "meshinfer.pipeline.scheduling.admission")
+    records = [request(n, 3 * n, 40) for n in (1, 2, 3)]
+    assert model.instance(context=24).run(*records) == model.answers(*records)
+    assert "preempted" in caplog.text
+
+
+@pytest.mark.parametrize(("cuts", "lost"), [((), None), ((2,), None), ((2,), 0), ((2,), 1)])
+def test_the_pool_grows_and_stages_fail_over_with_a_step_in_flight(model: Model, cuts: Sequence[int], lost: int | None):
+    decoding, prefilling = request(1, 40, 30), request(2, 5 * CHUNK_TOKENS, 8)
+    instance = model.instance(cuts)
+    instance.open(decoding)
+    instance.work(lambda: len(instance.tokens(decoding)) == 9 and instance.has_step_in_flight)
+    instance.next_epoch(lost, context_tokens=640)
+    instance.work()
+    assert lost is not None or not instance.steppers[0].recomputed_tokens
+    instance.open(prefilling)
+    instance.work(lambda: max(instance.steppers[0].sessions.positions().values(), default=0) >= 2 * CHUNK_TOKENS)
+    assert instance.has_step_in_flight
+    instance.next_epoch(lost, context_tokens=768)
+    instance.work()
+    assert [instance.tokens(decoding), instance.tokens(prefilling)] == model.answers(decoding, prefilling)
