@@ -40,7 +40,7 @@ from scripts.bench.rivals_wifi import HTTP, llama_server
 from scripts.bench.second_laptop import WORDS
 from scripts.bench.tables import header, note, processor, row, spread
 from tests.engine.llama.faulty_gpu import build_backend
-from tests.tools.real_agents.agent_group import AgentGroup, agent_group, get, wait_for
+from tests.tools.real_agents.agent_group import AgentGroup, agent_group, get, instances, wait_for
 from tests.tools.real_agents.machines import OneMachine
 from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
@@ -149,6 +149,8 @@ class Bench:
             assert json.loads(last).get("phase") == "ready", last
 
         load()
+        seats = instances(group.agents["n0"])[0]["placement"]["seats"]
+        note(f"  {seats}")
         return Side(url, self.model, load)
 
     def compare(

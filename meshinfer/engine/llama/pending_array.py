@@ -19,36 +19,45 @@ Results = tuple[Sequence[Floats] | Floats, Floats | None]
 class PendingArray:
     """A float32 array that is computed when it is first read. Its slices are lazy too.
 
-    `fetch` waits for the GPU. It may return views of llama.cpp's output buffer, which the next step overwrites. So the
-    context calls `keep` before that step, if anything still refers to the array.
+    `fetch` waits for the GPU, and must be called before the next step overwrites its source. So the context calls `keep`
+    then, if anything still refers to the array. With `is_view`, `fetch` returns views of llama.cpp's output buffer.
     """
 
-    def __init__(self, shape: tuple[int, ...], fetch: Callable[[], Results], *, is_slice: bool = False) -> None:
-        self.shape, self._fetch, self._is_slice = shape, fetch, is_slice
+    def __init__(self, shape: tuple[int, ...], fetch: Callable[[], Results], *, is_view: bool = False) -> None:
+        self.shape, self._fetch, self._is_view = shape, fetch, is_view
         self._results: Results | None = None
 
     def read(self) -> Results:
         """The results without a copy. They are valid until the next step is submitted."""
-        results = self._results or self._fetch()
-        self._results = None if self._is_slice else results
-        return results
+        self._results = self._results or self._fetch()
+        return self._results
 
-    def keep(self) -> None:
+    def keep(self) -> Floats:
         values, maxima = self.read()
-        self._results = np.asarray(values), maxima
+        kept = np.array(values, copy=self._is_view or None)
+        self._results, self._is_view = (kept, maxima), False
+        return kept
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Floats:
-        return np.asarray(self.read()[0], dtype, copy=copy)
+        return np.asarray(self.keep(), dtype, copy=copy)
 
     def __len__(self) -> int:
         return self.shape[0]
 
     def __getitem__(self, key: Any) -> PendingArray:
-        def fetch() -> Results:
-            values, maxima = self.read()
-            return values[key], None if maxima is None else maxima[key]
+        return _Slice(self, key)
 
-        return PendingArray(np.broadcast_to(0, self.shape)[key].shape, fetch, is_slice=True)
+
+class _Slice(PendingArray):
+    def __init__(self, whole: PendingArray, key: Any) -> None:
+        self._whole, self._key, self.shape = whole, key, np.broadcast_to(0, whole.shape)[key].shape
+
+    def read(self) -> Results:
+        values, maxima = self._whole.read()
+        return values[self._key], None if maxima is None else maxima[self._key]
+
+    def keep(self) -> Floats:
+        return self._whole.keep()[self._key]
 
 
 class LlamaSampler:

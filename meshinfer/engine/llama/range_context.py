@@ -337,7 +337,7 @@ class RangeContext:
         self._submit(self._batch.fields)
         layers, rows, size = self._layers, len(step.sequences), self._batch.size
         shape = (rows * step.kept, self._vocab_size) if layers.is_last else (rows, step.kept, self._result_width)
-        results = PendingArray(shape, partial(self._fetch, step))
+        results = PendingArray(shape, partial(self._fetch, step), is_view=layers.is_last)
         self._pending, self.final_states = [weakref.ref(results)] if step.kept else [], None
         if layers.slice.has_mtp and rows == 1:
             self.final_states = PendingArray((size, layers.final_width), lambda: (self._read_final_states(size), None))
