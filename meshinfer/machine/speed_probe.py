@@ -5,8 +5,9 @@
                                                                  ╳ killed when a runner starts or gets work
     heartbeats of runners ─► calibration, throttling, slow models ────────────────────────► node card
 
-The node's card is first published without speeds, so that the agent's start waits for nothing. A probe never runs next
-to a working runner: each would slow the other down. The probe is killed before a runner starts (`probe_gate`), and
+The node's card is first published without speeds, so that the agent's start waits for nothing. Until a probe has run,
+it gets the speeds of real steps (`observed_speed`). A probe never runs next to a working runner: each would slow the
+other down. The probe is killed before a runner starts (`probe_gate`), and
 within half a second of a runner receiving work (`must_give_way`). A probe does run next to idle runners, because a
 model can stay loaded for days.
 
@@ -32,12 +33,13 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.nurseries import alongside
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.machine.calibration import Calibration
+from meshinfer.machine.observed_speed import observed_speed
 from meshinfer.machine.slow_models import SlowModels
 from meshinfer.machine.speed_book import KINDS_LIMIT, SpeedBook, is_disturbed, without_load
 from meshinfer.machine.speed_process import ProbeQuestion
 from meshinfer.machine.throttling import Throttling
 from meshinfer.planning.costs.cost import LayerWork, StageSpeed, decode_time
-from meshinfer.planning.costs.measured import assumed_speed, node_rates, with_recurrences
+from meshinfer.planning.costs.measured import UNMEASURED_NODE, node_rates, with_recurrences
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.seats.held_seat import SeatKey
@@ -45,7 +47,7 @@ from meshinfer.seats.probe_gate import ProbeGate
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
-from meshinfer.topology.placement import Placement
+from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import NodeSpeed, engine_kind, is_plausible
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
@@ -122,8 +124,8 @@ class SpeedProbe:
         self._calibration = Calibration()
         self._throttling = Throttling()
         self._slow_models = SlowModels()
-        self._unmeasured: set[str] = set()
-        """Weight formats that ran on this node before it had any measured speed."""
+        self._observed: dict[str, NodeSpeed] = {}
+        """The speeds of real steps by weight format, until a probe has measured any."""
         self._steps: dict[SeatKey, int] = {}
         """Each live runner's count of timed decode steps at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
@@ -254,7 +256,19 @@ class SpeedProbe:
                 steps = heartbeat.timed_steps - before
                 self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
         self._notice_throttling(book, stepping)
+        for key, (heartbeat, placement, card) in () if book.by_kind else running.items():
+            if card and (seat := placement.seats[key.seat_index]).ranks == 1:
+                self._observe(card, seat, heartbeat)
         self._publish(book)
+
+    def _observe(self, card: ModelCard, seat: Seat, heartbeat: Heartbeat) -> None:
+        arithmetic, node = self._ports.arithmetic, self._ports.own_card and self._ports.own_card()
+        work, kind = model_work(card, arithmetic), engine_kind(card.weight_kind, arithmetic)
+        speed = observed_speed(
+            work, seat, heartbeat, UNMEASURED_NODE, lambda each: with_recurrences(each, (), node, card)[0]
+        )
+        if speed and self._is_plausible(kind, speed):  # planners apply other programs' load themselves
+            self._observed[kind] = speed.slower(1 / node.slowdown) if node else speed
 
     def _notice_slow_model(self, book: SpeedBook, card: ModelCard, kind: str, ratio: float) -> None:
         """Record a step's ratio of measured to predicted time, and mark the model as slow if the ratio stays high."""
@@ -292,8 +306,6 @@ class SpeedProbe:
             # another, and tensor parallelism gains nothing.
             sessions = max(heartbeat.sessions, heartbeat.step_sessions)
             self._throttling.observe(alone * sessions * len(stepping), heartbeat.step_seconds, now)
-            if not node.speeds:
-                self._unmeasured.add(engine_kind(card.weight_kind, node.arithmetic))
         if before == 1 and self._throttling.factor > 1:
             log.info("this machine computes %.0f times slower than predicted", self._throttling.factor)
         if self._throttling.expire(now):
@@ -310,8 +322,8 @@ class SpeedProbe:
         seat, speed = placement.seats[seat_index], layers.speed
         # Fill in missing recurrent layer speeds as a planner does, or the calibration factor would count their cost
         # twice.
-        if self._ports.own_card is not None:
-            speed, _ = with_recurrences(speed, [each.speed for each in known.values()], self._ports.own_card(), card)
+        node = self._ports.own_card and self._ports.own_card()
+        speed, _ = with_recurrences(speed, [each.speed for each in known.values()], node, card)
         return step_seconds(
             card, seat.start, seat.end, speed, (head or layers).speed, arithmetic, heartbeat.cache_bytes
         )
@@ -319,15 +331,11 @@ class SpeedProbe:
     # --- publishing -----------------------------------------------------------------------------
 
     def _publish(self, book: SpeedBook) -> None:
-        speeds, factor = book.speeds(partial(self._corrected, book)), self._throttling.factor
-        if not speeds and factor > 1 and self._ports.own_card is not None:
-            # A node that has been busy since its start has no probe results. Publish the default speed, reduced by the
-            # slowdown seen in real steps.
-            slower = assumed_speed(self._ports.own_card()).slower(factor)
-            speeds = tuple(KindSpeed(kind, slower) for kind in sorted(self._unmeasured)[:KINDS_LIMIT])
+        observed = (KindSpeed(*each) for each in sorted(self._observed.items())[:KINDS_LIMIT])
+        speeds = book.speeds(partial(self._corrected, book)) or tuple(observed)
         for new in speeds:
             before = self._published.get(new.kind)
-            if before is None or _differ(before.stream_bytes_per_second, new.speed.stream_bytes_per_second):
+            if before is None or _differ(before, new.speed):
                 self._published[new.kind] = new.speed
         self._ports.publish_speeds(tuple(replace(new, speed=self._published[new.kind]) for new in speeds))
 
@@ -393,5 +401,9 @@ def context_held(layers: Sequence[LayerWork], cache_bytes: int) -> float:
     return high
 
 
-def _differ(before: float, now: float) -> bool:
-    return abs(math.log(now / before)) > NEWS_SHARE
+def _differ(before: NodeSpeed, now: NodeSpeed) -> bool:
+    ratios = (
+        now.stream_bytes_per_second / before.stream_bytes_per_second,
+        now.flops_per_second / before.flops_per_second,
+    )
+    return any(abs(math.log(each)) > NEWS_SHARE for each in ratios)

@@ -251,6 +251,8 @@ class Failover:
     """Whether the surviving nodes would keep their layers."""
     tokens_per_second: float = 0.0
     """The decode rate after the failover. 0 while the nodes have not measured their speeds."""
+    speeds: Literal["measured", "borrowed", "assumed"] = "measured"
+    """What the time to recompute tokens rests on. `borrowed`: the speeds of the present placement."""
     from_disk: DiskFailover | None = None
     wait_seconds: float = 0.0
     """How long responses wait for an unresponsive node before the failover starts. Not part of `pause_seconds`."""

@@ -241,6 +241,15 @@ class Linked:
 
 
 @dataclass(frozen=True, slots=True)
+class MeanChunk:
+    """The moving averages of a stage's prefill steps. All are 0 before the first one."""
+
+    tokens: Annotated[float, finite(0)] = 0.0
+    context_tokens: Annotated[float, finite(0)] = 0.0
+    seconds: Annotated[float, finite(0)] = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class Heartbeat:
     """A runner's status report, sent four times a second.
 
@@ -298,6 +307,9 @@ class Heartbeat:
 
     `sessions` cannot replace this value, because `step_seconds` still reflects a large batch after that has ended.
     """
+    step_context_tokens: Annotated[float, finite(0)] = 0.0
+    """The average context length of the decode steps that `step_seconds` measures."""
+    chunks: MeanChunk = MeanChunk()
     untimed_steps: Annotated[int, at_least(0)] = 0
     """The number of steps that `step_seconds` excludes, such as prefill chunks."""
     paging_seconds: Annotated[float, finite(0)] = 0.0

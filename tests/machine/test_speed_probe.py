@@ -24,7 +24,7 @@ from meshinfer.machine.speed_probe import (
 )
 from meshinfer.machine.speed_process import ProbeQuestion, _report, machine_fingerprint
 from meshinfer.machine.throttling import KEPT_SECONDS
-from meshinfer.planning.costs.cost import StageSpeed, decode_time
+from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.measured import UNMEASURED_NODE, node_rates
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
@@ -34,7 +34,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import NodeSpeed
-from meshinfer.wire.runner_control import Heartbeat
+from meshinfer.wire.runner_control import Heartbeat, MeanChunk
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport
 
 SPEED = NodeSpeed(1e9, 1e11, 1e-4, sampling_seconds=1e-4, layer_overhead_seconds=1e-4)
@@ -507,6 +507,27 @@ async def test_a_node_that_never_had_time_to_measure_publishes_its_real_runs(
     await step_for(node, 10, 8, base=UNMEASURED_NODE)
     assert node.asked == []
     assert published_slowness(node, UNMEASURED_NODE) == pytest.approx(8)
+
+
+async def test_a_gpu_that_never_had_time_to_measure_publishes_the_rates_of_both_kinds_of_step(
+    node: Node, nursery: trio.Nursery, autojump_clock
+) -> None:
+    node.own_card, node.busy = lambda: node_card("a"), True
+    nursery.start_soon(node.probe().run)
+
+    async def predicted_after(beat: Heartbeat) -> tuple[float, float]:
+        node.running = {KEY: (beat, placement(), CARD)}
+        await trio.sleep(2 * LOOK_SECONDS)
+        work, stage = model_work(CARD, Arithmetic.AS_STORED), StageSpeed(0, 8, (node.card[0].speed,))
+        return prefill_time(work, stage, 2048, 8000).seconds, decode_time(work, stage, 1, 16_000).seconds
+
+    prefilling = replace(heartbeat(8, 0.0), untimed_steps=8, chunks=MeanChunk(2048, 8000, 0.25))
+    assert (await predicted_after(prefilling))[0] == pytest.approx(0.25, rel=0.05)
+    decoding = replace(prefilling, steps=100, step_seconds=0.004, step_context_tokens=16_000)
+    assert await predicted_after(decoding) == pytest.approx((0.25, 0.004), rel=0.05)
+    node.busy, node.running = False, {}
+    await trio.sleep(2 * MEASURING_SECONDS)
+    assert node.card[0].speed == SPEED
 
 
 async def test_a_start_beside_a_busy_program_counts_its_load_once_and_is_corrected_when_it_ends(

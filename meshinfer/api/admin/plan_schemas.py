@@ -80,6 +80,7 @@ class _Failover(TypedDict):
     evicts: NotRequired[list[str]]
     shrinks_cache: NotRequired[bool]
     tokens_per_second: NotRequired[float]
+    speeds: NotRequired[str]
     from_disk: NotRequired[dict[str, Any] | None]
 
 

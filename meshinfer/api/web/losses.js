@@ -8,11 +8,13 @@ import { usePolled } from "./polling.js";
 import { Problem } from "./problem.js";
 import { getAgain } from "./pulls.js";
 
-function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts = [], shrinks_cache: shrinks, from_disk: disk, tokens_per_second: rate, wait_seconds: wait = 0 }) {
+function pause({ node_id: node, model_id: model, pause_seconds: expected, seats, evicts = [], shrinks_cache: shrinks, from_disk: disk, tokens_per_second: rate, wait_seconds: wait = 0, speeds }) {
   const backups = [...new Set(seats.map(backup))].join("; ");
   const costs = `${evicts.length ? ` and evicts ${listed(evicts.map(shortModel))}` : ""}${shrinks ? ", with a smaller KV cache afterwards" : ""}`;
   const after = `${disk ? ", then goes on from disk" : rate ? ", then goes on" : ""}${rate ? ` at about ${speed(rate)}` : ""}${disk ? `, up to ${count(disk.longest_tokens, "token")}` : ""}`;
-  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for about ${seconds(Math.max(1, expected + wait))}${costs}${after}: ${backups}.`;
+  const about = `about ${seconds(Math.max(1, expected + wait))}${speeds === "borrowed" ? " if the unmeasured GPU is as fast" : ""}`;
+  const length = speeds === "assumed" ? "an unknown time (no speed is measured yet)" : about;
+  return `Without ${nodeName(node)}, ${shortModel(model)} pauses for ${length}${costs}${after}: ${backups}.`;
 }
 
 function backup({ backup_node_id: node, has_replica: hasReplica, behind_tokens: behind, standby }) {

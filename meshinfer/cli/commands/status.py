@@ -410,6 +410,13 @@ def bar(start: int, end: int, layer_count: int, style: str) -> Text:
     return Text.assemble(("·" * first, "dim"), ("█" * (last - first), style), ("·" * (cells - last), "dim"))
 
 
+_PAUSES = {
+    "measured": "pauses for about {}",
+    "borrowed": "pauses for about {} if the unmeasured GPU is as fast",
+    "assumed": "pauses for an unknown time (no speed is measured yet)",
+}
+
+
 def pauses(failovers: list[FailoverAnswer], nodes: Nodes, *, verbose: bool = True) -> Iterator[str]:
     """Describe how long each model would pause if one of its nodes were lost. `verbose` adds the backup nodes."""
     for each in failovers:
@@ -417,7 +424,7 @@ def pauses(failovers: list[FailoverAnswer], nodes: Nodes, *, verbose: bool = Tru
             backups = dict.fromkeys(_backup_text(seat, nodes) for seat in each["seats"])
             disk = each.get("from_disk")
             seconds = each["pause_seconds"] + (disk or each).get("wait_seconds", 0)
-            pause = f"{each['model_id']} pauses for about {format_wait(seconds)}"
+            pause = f"{each['model_id']} {_PAUSES[each.get('speeds', 'measured')].format(format_wait(seconds))}"
             pause += f" and evicts {', '.join(evicted)}" if (evicted := each.get("evicts")) else ""
             pause += ", with a smaller KV cache afterwards" if verbose and each.get("shrinks_cache") else ""
             pause += f", then {going_on(each)}" if disk or each.get("tokens_per_second") else ""

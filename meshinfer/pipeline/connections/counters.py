@@ -9,12 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, fields
+from dataclasses import astuple, dataclass, field, fields
 
 from meshinfer.pipeline.scheduling.step_timeout import ColdSteps, StepShapes, context_factor, paging_seconds
 from meshinfer.system.hardware.memory import peak_resident_bytes, resident_bytes
 from meshinfer.topology.speculation import SpeculationReport
-from meshinfer.wire.runner_control import Heartbeat
+from meshinfer.wire.runner_control import Heartbeat, MeanChunk
 from meshinfer.wire.steps import StepControl
 
 _SMOOTHING = 0.1
@@ -22,6 +22,8 @@ _SMOOTHING = 0.1
 
 The first ten steps are weighted equally, so that the much slower first step does not dominate.
 """
+_LEAST_CHUNK_TOKENS = 64
+"""Shorter steps say little about the rate of prefill, because reading the weights takes most of their time."""
 
 
 @dataclass(slots=True)
@@ -55,6 +57,8 @@ class RunnerCounters:
     is_encoding: bool = False
     has_computed_nan: bool = False
     step_sessions: float = 1.0
+    step_context_tokens: float = 0.0
+    chunks: MeanChunk = field(default_factory=MeanChunk)
     weight_bytes: int = 0
     speculation: SpeculationReport | None = None
     is_new_shape: bool = False
@@ -64,13 +68,12 @@ class RunnerCounters:
     _busy_before_wait: float = 0.0
     _decode_steps: int = 0
     _prompt_steps: int = 0
+    _chunks: int = 0
     _busy_context_tokens: int = 0
-    _decode_context_tokens: float = 0.0
     _prompt_context_tokens: int = 0
     """Context length, in tokens, of the slowest prefill step (`prompt_seconds`).
 
-    `_busy_context_tokens` is the context length of the current step. `_decode_context_tokens` is the average context
-    length of the decode steps.
+    `_busy_context_tokens` is the context length of the current step.
     """
 
     def begin_step(self, tokens: int, context_tokens: int = 0, control: StepControl | None = None) -> None:
@@ -101,13 +104,18 @@ class RunnerCounters:
             if self._prompt_steps <= 2 or seconds > self.prompt_seconds:
                 self.prompt_seconds, self.prompt_tokens = seconds, tokens
                 self._prompt_context_tokens = self._busy_context_tokens
+        if tokens >= _LEAST_CHUNK_TOKENS and self._prompt_steps > 1:
+            self._chunks += 1
+            weight, new = max(_SMOOTHING, 1 / self._chunks), (tokens, self._busy_context_tokens, seconds)
+            means = zip(astuple(self.chunks), new, strict=True)
+            self.chunks = MeanChunk(*(mean + weight * (each - mean) for mean, each in means))
         if decode:
             self._decode_steps += 1
             weight = max(_SMOOTHING, 1 / self._decode_steps)
             self.step_seconds += weight * (seconds - self.step_seconds)
             self.computing_seconds += weight * (computing - self.computing_seconds)
             self.step_sessions += weight * (max(1, self.sessions) - self.step_sessions)
-            self._decode_context_tokens += weight * (self._busy_context_tokens - self._decode_context_tokens)
+            self.step_context_tokens += weight * (self._busy_context_tokens - self.step_context_tokens)
 
     @contextmanager
     def encoding(self) -> Generator[None]:
@@ -148,7 +156,7 @@ class RunnerCounters:
 
     @property
     def decode_factor(self) -> float:
-        return context_factor(self._busy_context_tokens, self._decode_context_tokens)
+        return context_factor(self._busy_context_tokens, self.step_context_tokens)
 
     @property
     def prompt_factor(self) -> float:

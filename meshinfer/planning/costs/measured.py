@@ -180,17 +180,18 @@ def _measured_rates(node: NodeCard, speeds: Collection[KindSpeed], card: ModelCa
 
 
 def with_recurrences(
-    speed: NodeSpeed, others: Collection[NodeSpeed], node: NodeCard, card: ModelCard
+    speed: NodeSpeed, others: Collection[NodeSpeed], node: NodeCard | None, card: ModelCard
 ) -> tuple[NodeSpeed, bool]:
     """Add speeds for the model's recurrent layers to `speed`.
 
     Also return whether all of them were measured. Measurements with other weight formats (`others`) are accepted.
+    `node` is None for a GPU of llama.cpp.
     """
     if not card.needs_snapshots:
         return speed, True
     names = sorted({recurrence_of(layer) for layer in card.layers}.intersection(RECURRENCES))
     found = {name: next(filter(None, (each.recurrence(name) for each in (speed, *others))), None) for name in names}
-    is_fused = node.platform.startswith("Darwin") or node.arithmetic.has_kernels
+    is_fused = node is None or node.platform.startswith("Darwin") or node.arithmetic.has_kernels
     recurrences = tuple(each or _assumed_recurrence(name, speed, is_fused) for name, each in found.items())
     return replace(speed, recurrences=recurrences), all(found.values())
 

@@ -32,7 +32,7 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.settling import LEAST_GAIN
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import Placement, Seat
+from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 
 DETECT_SECONDS = 0.5
 """Time from an agent's exit until the next epoch's channels are open. A suspended machine is noticed 1.5 s later."""
@@ -261,19 +261,33 @@ def _predicted(failover: Failover, placed: PlacedModel, new: Placement, before: 
             else:
                 recomputed = tokens
         restore_seconds = max(restore_seconds, fsum(seconds))
+    compute_seconds, speeds = prefill_seconds(new, left, card, tokens - recomputed, tokens), "measured"
+    if recomputed and not is_measured(left, new):
+        # Any GPU is far nearer to the present placement's speed than to the assumed one, which is an old CPU's.
+        speeds = (
+            "borrowed" if is_measured(before, old) and all(_is_on_gpu(new, it, left) for it in changed) else "assumed"
+        )
+        if speeds == "borrowed":
+            compute_seconds = min(compute_seconds, prefill_seconds(old, before, card, tokens - recomputed, tokens))
     terms = PauseTerms(
         detect_seconds=DETECT_SECONDS,
         fetch_seconds=max((each.seconds for each in fetches(card, new, left)), default=0.0),
         load_seconds=max((_load_seconds(placed, seat, left) for seat in changed), default=0.0),
         restore_seconds=restore_seconds if recomputed < tokens else 0.0,
-        compute_seconds=prefill_seconds(new, left, card, tokens - recomputed, tokens),
+        compute_seconds=compute_seconds,
     )
     lost = [old.seats[index] for index in backups]
     takers = tuple(dict.fromkeys(seat.node_id for seat in changed if any(_overlap(each, seat) for each in lost)))
     workload = Workload(new.context_tokens, new.concurrency, cached_tokens=tokens)
     rate = predict_placement(new, left, card, workload).tokens_per_second_alone if is_measured(left, new) else 0.0
     failover = replace(failover, recomputed_tokens=recomputed, taken_by=takers, tokens_per_second=rate)
-    return replace(failover, pause_seconds=fsum(astuple(terms)), terms=terms)
+    return replace(failover, pause_seconds=fsum(astuple(terms)), terms=terms, speeds=speeds)
+
+
+def _is_on_gpu(placement: Placement, seat: Seat, topology: Topology) -> bool:
+    if placement.engine_of(seat) == LLAMA_ENGINE:
+        return seat.offload.uses_only_gpus(seat.layers)
+    return not topology.by_id[seat.node_id].is_cpu
 
 
 def _overlap(one: Seat, other: Seat) -> range:

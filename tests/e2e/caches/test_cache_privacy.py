@@ -57,7 +57,7 @@ def test_no_home_has_a_conversation_that_was_cleared_private_or_switched_off(tmp
         wait_until(is_replicated, SETTLE_SECONDS, "the replicas are up to date")
         assert revealing()
         assert command("bob", "cache").count("up to date") == 2
-        assert "pauses for about" in command("bob", "status")
+        assert "pauses for" in command("bob", "status")
         assert "on 2 nodes, and freed" in command("bob", "cache", "clear")
         assert cached_tokens("ada", **{"cache-control": "no-store"}) == 0
         command("ada", "cache", "off")

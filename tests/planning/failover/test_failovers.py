@@ -19,6 +19,7 @@ from meshinfer.topology.card import BackupReport, NodeCard, ReplicaReport, SeatR
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
 CARD = model_card((GIB,) * 12)
 INSTANCE = InstanceId("1" * 16)
@@ -79,13 +80,14 @@ def test_a_model_on_one_node_goes_to_its_backup() -> None:
     assert repaired(0, node("b", 12), old=alone) == []
 
 
-def loss_of_b(*others: NodeCard, layers: int = 4) -> Failover:
+def loss_of_b(*others: NodeCard, layers: int = 4, **more: Any) -> Failover:
     """With a session of 8,000 tokens."""
     reports = (
         SeatReport(INSTANCE, 1, OLD.placement_id, i, "ready", 1.0, 4 * GIB, cached_tokens=8000) for i in range(3)
     )
     seated = (
-        node(name, layers, seats=(r,), memory_promised_bytes=4 * GIB) for name, r in zip("abc", reports, strict=True)
+        node(name, layers, seats=(r,), memory_promised_bytes=4 * GIB, **more)
+        for name, r in zip("abc", reports, strict=True)
     )
     topology, placed = mesh(*seated, *others), PlacedModel(CARD, OLD, INSTANCE)
     found = list(failovers(placed, topology, losses(topology, (placed,))))
@@ -113,6 +115,19 @@ def test_each_preparation_shortens_the_pause() -> None:
     assert current.terms.load_seconds > standby.terms.load_seconds == 0
     assert (standby.taken_by, standby.seats[0].backup_node_id, standby.seats[0].standby) == ((D,), D, "ready")
     assert (late.seats[0].has_replica, late.seats[0].behind_tokens) == (True, 1000)
+
+
+def test_a_pause_says_on_which_speeds_it_rests() -> None:
+    speeds = (KindSpeed(CARD.weight_kind, NodeSpeed(1e12, 1e14, 1e-4)),)
+    measured, borrowed, on_cpu, assumed = found = [
+        loss_of_b(backup("d", 4, SEATS[1], speeds=speeds), speeds=speeds),
+        loss_of_b(backup("d", 4, SEATS[1]), speeds=speeds),
+        loss_of_b(backup("d", 4, SEATS[1], computes_float32=True, keeps_weights=True), speeds=speeds),
+        loss_of_b(backup("d", 4, SEATS[1])),
+    ]
+    assert [each.speeds for each in found] == ["measured", "borrowed", "assumed", "assumed"]
+    assert borrowed.terms.compute_seconds == pytest.approx(measured.terms.compute_seconds)
+    assert min(on_cpu.terms.compute_seconds, assumed.terms.compute_seconds) > 10 * measured.terms.compute_seconds
 
 
 def test_new_cuts_have_a_pause_too() -> None:
