@@ -14,6 +14,7 @@ An engine and its stages are used by one thread. `tests/engine/test_conformance.
 from __future__ import annotations
 
 import pkgutil
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
-    from meshinfer.prefix_cache.blocks import KvBlock
+    from meshinfer.prefix_cache.blocks import KvBlock, Payload
     from meshinfer.topology.activation_encoding import ActivationEncoding
     from meshinfer.wire.embeddings import EmbedderInput
     from meshinfer.wire.frames import Frame, Tensor
@@ -238,7 +239,7 @@ class LayerPrefill(Protocol):
         """
         ...
 
-    def export_block(self, end: int, *, with_state: bool) -> Sequence[bytes | memoryview] | None:
+    def export_block(self, end: int, *, with_state: bool) -> Sequence[Payload] | None:
         """Copy the KV cache block that ends at `end` for these layers. See `EngineStage.export_block`."""
         ...
 
@@ -386,9 +387,7 @@ class EngineStage(Protocol):
         """Roll a session's cache back to a snapshot. The restrictions of `truncate` on batched sessions apply."""
         ...
 
-    def export_block(
-        self, source: Any, length: int, end: int, *, with_state: bool
-    ) -> Sequence[bytes | memoryview] | None:
+    def export_block(self, source: Any, length: int, end: int, *, with_state: bool) -> Sequence[Payload] | None:
         """Copy the KV cache block that ends at `end` (see `prefix_cache.blocks`), without changing any cache.
 
         Args:
@@ -401,6 +400,11 @@ class EngineStage(Protocol):
             One payload for each layer, or None if the block cannot be exported at present.
         """
         ...
+
+    def exporting(self, tokens: int, end: int) -> AbstractContextManager[None]:
+        """A context in which `export_block` may copy `tokens` positions before `end` at once. No cache changes in it."""
+        del tokens, end
+        return nullcontext()
 
     def import_blocks(self, blocks: Iterable[KvBlock]) -> SequenceCache:
         """Build a KV cache, not yet used by any session, from consecutive stored blocks, which are read one at a time.

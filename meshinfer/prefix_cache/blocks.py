@@ -112,6 +112,23 @@ class KvBlock:
         return sum(len(payload) for payload in self.payloads)
 
 
+@dataclass(frozen=True, slots=True)
+class Pieces:
+    """A payload that is joined only when it is read, which is on the thread that encrypts it."""
+
+    parts: Sequence[bytes | memoryview]
+
+    def __len__(self) -> int:
+        return sum(memoryview(each).nbytes for each in self.parts)
+
+    def __buffer__(self, flags: int) -> memoryview:
+        return memoryview(b"".join(self.parts))
+
+
+type Payload = bytes | memoryview | Pieces
+"""One layer's data of a block, as an engine exports it."""
+
+
 def block_start(end: int) -> int:
     """The first position of the block that ends at `end`."""
     return (end - 1) // BLOCK_TOKENS * BLOCK_TOKENS

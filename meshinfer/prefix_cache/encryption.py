@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshinfer.prefix_cache.block_file import payload_label
-from meshinfer.prefix_cache.blocks import BlockSecret, CacheKind
+from meshinfer.prefix_cache.blocks import BlockSecret, CacheKind, Payload
 
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
@@ -30,7 +30,7 @@ class BlockCipher:
     def __init__(self, kind: CacheKind, secret: BlockSecret) -> None:
         self._kind, self._name, self._aes = kind, secret.name, AESGCM(secret.key)
 
-    def encrypt(self, layer: int, payload: bytes | memoryview) -> memoryview:
+    def encrypt(self, layer: int, payload: Payload) -> memoryview:
         encrypted = np.empty(_NONCE_BYTES + len(payload) + _TAG_BYTES, np.uint8).data
         encrypted[:_NONCE_BYTES] = nonce = os.urandom(_NONCE_BYTES)
         self._aes.encrypt_into(nonce, payload, payload_label(self._kind, self._name, layer), encrypted[_NONCE_BYTES:])

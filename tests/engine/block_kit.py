@@ -24,7 +24,7 @@ def export_chain(stages: Sequence[PipelineStage], tokens: Sequence[int]) -> list
         for name, gathered in zip(chain, payloads, strict=True):
             exported = stage.export_block(source, length, name.end, with_state=name.with_state)
             assert exported is not None
-            gathered.extend(exported)
+            gathered.extend(map(bytes, exported))
     return [KvBlock(KIND, name, 0, gathered) for name, gathered in zip(chain, payloads, strict=True)]
 
 

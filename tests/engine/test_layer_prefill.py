@@ -51,7 +51,9 @@ def prefill_in_parts(
                 if index == 1:
                     between()
             for name in BlockNames(text).chain(edges[-1], with_state=stage.needs_snapshots):
-                chain.setdefault(name, []).extend(sequence.export_block(name.end, with_state=name.with_state))
+                chain.setdefault(name, []).extend(
+                    map(bytes, sequence.export_block(name.end, with_state=name.with_state))
+                )
     assert not any(activations)
     return chain
 

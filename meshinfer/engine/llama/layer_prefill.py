@@ -14,7 +14,7 @@ from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.caches.block_codec import BlockCodec
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
-from meshinfer.prefix_cache.blocks import KvBlock
+from meshinfer.prefix_cache.blocks import KvBlock, Pieces
 from meshinfer.wire.frames import Tensor
 
 
@@ -42,7 +42,7 @@ class LlamaLayerPrefill:
         cache.length += len(token_ids)
         return to_tensors([outputs[None]] if window.output_width else [], "exact")
 
-    def export_block(self, end: int, *, with_state: bool) -> list[bytes] | None:
+    def export_block(self, end: int, *, with_state: bool) -> list[Pieces] | None:
         return self._codec.export_block(self._cache, end, with_state=with_state)
 
     def close(self) -> None:

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -47,7 +48,7 @@ from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.capacity.llama_memory import llama_host_bytes
-from meshinfer.prefix_cache.blocks import KvBlock
+from meshinfer.prefix_cache.blocks import KvBlock, Pieces
 from meshinfer.system.hardware.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat
@@ -453,13 +454,16 @@ class LlamaStage(PipelineStage):
     def restore_snapshot(self, session: int, snapshot: StateSnapshot) -> None:
         snapshot.restore(self._running[session])
 
-    def export_block(self, source: KvSequence | int, length: int, end: int, *, with_state: bool) -> list[bytes] | None:
+    def export_block(self, source: KvSequence | int, length: int, end: int, *, with_state: bool) -> list[Pieces] | None:
         cache = self._running.get(source) if isinstance(source, int) else source
         if self._codec is None or cache is None or not 0 < end <= length <= cache.length:
             return None
         return (
             None if with_state and end < cache.length else self._codec.export_block(cache, end, with_state=with_state)
         )
+
+    def exporting(self, tokens: int, end: int) -> AbstractContextManager[None]:
+        return self._codec.reading_ahead(tokens, end) if self._codec else nullcontext()
 
     def prefill_layers(self, layers: range, tokens: int) -> LlamaLayerPrefill:
         del tokens  # No reservation is needed: the prefix cache is evicted as cells are needed.

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshinfer.pipeline.caching.disk_cache import DiskCache
-from meshinfer.prefix_cache.blocks import BlockName, BlockSecret
+from meshinfer.prefix_cache.blocks import BlockName, BlockSecret, Payload
 
 QUEUE_BYTES = 64 * 2**20
 """Byte limit of the disk write queue, applied separately to KV blocks with and without a state snapshot.
@@ -52,6 +52,11 @@ class BlockQueue:
     def is_empty(self) -> bool:
         return not self._jobs
 
+    @property
+    def room_bytes(self) -> int:
+        """How many bytes of blocks without a state snapshot still fit."""
+        return QUEUE_BYTES - self._size_bytes[False]
+
     def has_room(self, *, with_state: bool) -> bool:
         return self._size_bytes[with_state] < QUEUE_BYTES and len(self._jobs) < _MOST_JOBS
 
@@ -62,7 +67,7 @@ class BlockQueue:
     def put(
         self,
         secret: BlockSecret,
-        payloads: Sequence[bytes | memoryview],
+        payloads: Sequence[Payload],
         series: str,
         cleared_at: float,
         on_refusal: Callable[[], None],

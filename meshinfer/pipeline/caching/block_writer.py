@@ -37,7 +37,7 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.base.sequences import shared_length
 from meshinfer.pipeline.caching.rolling_snapshots import saved_position
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
-from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, block_start
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, Payload, block_start
 
 if TYPE_CHECKING:
     from meshinfer.engine.interface import SequenceCache
@@ -72,7 +72,7 @@ empty `<think>` block.
 _LONG_PREFIX_TOKENS = 4096
 """Above this prefix length, one index transaction finds all KV blocks already on disk, instead of one per block."""
 
-_Export = Callable[[BlockName], Sequence[bytes | memoryview] | None]
+_Export = Callable[[BlockName], Sequence[Payload] | None]
 
 
 @dataclass(slots=True, eq=False)
@@ -328,9 +328,7 @@ class BlockWriter:
             progress.missing_ends = [end for end in progress.missing_ends if end in progress.ends]
         return True
 
-    def _export_kept(
-        self, sources: Sequence[tuple[int, KeptCaches[Any]]], name: BlockName
-    ) -> Sequence[bytes | memoryview] | None:
+    def _export_kept(self, sources: Sequence[tuple[int, KeptCaches[Any]]], name: BlockName) -> Sequence[Payload] | None:
         """Export a block from any prefix cache entry that contains it.
 
         `sources` pairs each entry with the number of tokens that it shares with the session.
@@ -360,15 +358,17 @@ class BlockWriter:
         disk, known = self._disk, set[int]()
         if not progress.written and length > _LONG_PREFIX_TOKENS:
             known = set(disk.store.ends(disk.kind, disk.layers, progress.names, with_state=False))
-        while progress.written + BLOCK_TOKENS <= length and not progress.is_refused:
-            name = progress.names.name(progress.written + BLOCK_TOKENS)
-            if name.end in known or self._queue.has(name):
-                stored.append(name)
-            elif copied < most_blocks and self._copy(progress, export, name):
-                copied += 1
-            else:
-                break
-            progress.written = name.end
+        fitting = 1 + self._queue.room_bytes // max(1, BLOCK_TOKENS * self._stage.sessions.token_bytes)
+        with self._stage.exporting(BLOCK_TOKENS * min(most_blocks, fitting), length):
+            while progress.written + BLOCK_TOKENS <= length and not progress.is_refused:
+                name = progress.names.name(progress.written + BLOCK_TOKENS)
+                if name.end in known or self._queue.has(name):
+                    stored.append(name)
+                elif copied < most_blocks and self._copy(progress, export, name):
+                    copied += 1
+                else:
+                    break
+                progress.written = name.end
         self._queue.touch(stored)
         return copied
 
@@ -392,7 +392,7 @@ class BlockWriter:
             progress.states.append(name)
         return True
 
-    def _export(self, source: Any, length: int, name: BlockName) -> Sequence[bytes | memoryview] | None:
+    def _export(self, source: Any, length: int, name: BlockName) -> Sequence[Payload] | None:
         try:
             return self._stage.export_block(source, length, name.end, with_state=name.with_state)
         except MemoryError, OutOfMemory:

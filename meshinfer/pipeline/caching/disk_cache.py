@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from meshinfer.prefix_cache.blocks import BlockSecret, CacheKind, KvBlock
+from meshinfer.prefix_cache.blocks import BlockSecret, CacheKind, KvBlock, Payload
 from meshinfer.prefix_cache.encryption import BlockCipher
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class DiskCache:
         self._encrypt_plain(secret)
         return self.store.read(self.kind, secret.name, self.layers, BlockCipher(self.kind, secret).decrypt)
 
-    def write(self, secret: BlockSecret, payloads: list[bytes | memoryview], series: str, cleared_at: float) -> bool:
+    def write(self, secret: BlockSecret, payloads: list[Payload], series: str, cleared_at: float) -> bool:
         """Encrypt and store a block. Returns the same as `BlockStore.put`.
 
         This empties `payloads` layer by layer, so that a snapshot of 150 MB is never in memory twice.
@@ -42,9 +42,7 @@ class DiskCache:
         self._encrypt_plain(secret)
         return self._put(secret, self.layers, payloads, series, cleared_at)
 
-    def _put(
-        self, secret: BlockSecret, layers: range, payloads: list[bytes | memoryview], series: str, cleared_at: float
-    ) -> bool:
+    def _put(self, secret: BlockSecret, layers: range, payloads: list[Payload], series: str, cleared_at: float) -> bool:
         cipher = BlockCipher(self.kind, secret)
         try:
             encrypted = [cipher.encrypt(layer, payloads.pop(0)) for layer in layers]

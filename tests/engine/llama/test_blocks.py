@@ -119,7 +119,7 @@ class Stages:
                 payloads = stage.export_block(own, len(text), name.end, with_state=name.with_state)
                 assert payloads is not None
                 assert len(payloads) == len(self.ranges[index])
-                chain.setdefault(name, []).extend(payloads)
+                chain.setdefault(name, []).extend(map(bytes, payloads))
         return chain
 
     def restore(self, session: int, chain: Payloads, images: Sequence[PromptImage] = ()) -> None:
@@ -221,7 +221,7 @@ def test_cells_in_any_order_are_exported_by_position(recipe: str, kv_format: KvF
     assert first is not None
     assert both is not None
     # The first keys follow a header of 16 bytes. They are those of the first positions, not of the first cells.
-    assert all(one[16:272] == other[16:272] for one, other in zip(first, both, strict=True))
+    assert all(bytes(one)[16:272] == bytes(other)[16:272] for one, other in zip(first, both, strict=True))
 
 
 @pytest.mark.parametrize("recipe", [slow(DENSE), slow(WINDOW), HYBRID])

@@ -147,7 +147,7 @@ def test_kept_states_give_the_logits_and_blocks_of_plain_steps(recipe: str, tmp_
         found += steps.run([3, 4], [5]), steps.run([2], [5, 6], rejected)
         block = pipeline.stages[0].export_block(2, steps.lengths[2], steps.lengths[2], with_state=True)
         assert block
-        return [*found, steps.run([2], [7]), block]
+        return [*found, steps.run([2], [7]), [*map(bytes, block)]]
 
     *logits, block = results(with_rollback_states(model, (), chunk=64), [3, 1, 9, 0, 0, 1, 4, 2])
     *expected, plain_block = results(Pipeline(model, (), chunk=64), [0] * 8)

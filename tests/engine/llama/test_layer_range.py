@@ -286,9 +286,9 @@ def test_deepseek_v41_flash_can_be_cut_inside_the_layers_that_share_a_cache(tmp_
 
 
 def test_a_decode_step_is_computed_in_parts_of_the_seats_limit(llama: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes, compute = [], RangeContext._compute
+    sizes, compute = [], RangeContext._submit
     monkeypatch.setattr(
-        RangeContext, "_compute", lambda self, batch: sizes.append(batch.n_tokens) or compute(self, batch)
+        RangeContext, "_submit", lambda self, batch: sizes.append(batch.n_tokens) or compute(self, batch)
     )
     steps = []
     with closing(load_range(llama, 0, 4)) as layers:

@@ -187,8 +187,8 @@ def test_a_stage_with_a_head_takes_part_in_a_shared_prefill(model: Model):
         for layers in (range(2), range(2, 5)):
             with closing(stage.prefill_layers(layers, 8)) as sequence:
                 activations = sequence.prefill(PROMPT[:8], activations)
-                payloads.append(sequence.export_block(8, with_state=True))
-    assert payloads[:2] == payloads[2:] != [None, None]
+                payloads.append([*map(bytes, sequence.export_block(8, with_state=True))])
+    assert payloads[:2] == payloads[2:]
     assert pipeline.run(wanted(1, PROMPT, 20, GREEDY)) == [model.greedy(PROMPT, 20)]
     assert sum(step.samples for step in pipeline.steps) < 15
 

@@ -20,7 +20,8 @@ import logging
 import struct
 import sys
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
 from typing import Any, Self
 
 import numpy as np
@@ -33,7 +34,7 @@ from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.loading.cuts import NGRAM_LAYERS, legal_cuts
 from meshinfer.engine.llama.loading.slices import LayerRole
-from meshinfer.prefix_cache.blocks import KvBlock, block_start
+from meshinfer.prefix_cache.blocks import KvBlock, Pieces, block_start
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +63,8 @@ class BlockCodec:
                     self._places[layer].append((number, index))
                     description = section.kind.encode() + section.rotation + tensor.header
                     self._checksums[layer] = zlib.crc32(description, self._checksums[layer])
+        self._ahead_tokens = self._ahead_end = 0
+        self._ahead: tuple[KvSequence, range, list[Cells]] | None = None
         versions = f"{sys.modules['llama_cpp'].__version__}/{_PAYLOAD_VERSION}"
         self.format = f"{context.kv_format} {versions}"
         """Identifies the payload format.
@@ -103,10 +106,27 @@ class BlockCodec:
         first = end - end % self._window_tokens if self._is_chunked else end + 1 - self._window_tokens
         return range(min(max(0, first), end - 1), end)
 
-    def export_block(self, cache: KvSequence, end: int, *, with_state: bool) -> list[bytes] | None:
+    @contextmanager
+    def reading_ahead(self, tokens: int, end: int) -> Generator[None]:
+        """See `EngineStage.exporting`. Each copy passes over the whole pool several times, and waits for every tensor."""
+        self._ahead_tokens, self._ahead_end = tokens, end
+        try:
+            yield
+        finally:
+            self._ahead_tokens, self._ahead_end, self._ahead = 0, 0, None
+
+    def _saved(self, cache: KvSequence, start: int, end: int) -> list[Cells]:
+        if self._ahead and self._ahead[0] is cache and start in self._ahead[1] and end <= self._ahead[1].stop:
+            return self._ahead[2]
+        end = max(end, min(start + self._ahead_tokens, self._ahead_end, cache.length))
+        content = self._layout.read(cache.table.saved_range(cache, start, end))
+        self._ahead = (cache, range(start, end), content) if self._ahead_tokens else None
+        return content
+
+    def export_block(self, cache: KvSequence, end: int, *, with_state: bool) -> list[Pieces] | None:
         """Return each layer's payload for the block that ends at `end`. None if the cache lacks any of its cells."""
         sections = self._layout.sections
-        content = self._layout.read(cache.table.saved_range(cache, block_start(end), end))
+        content = self._saved(cache, block_start(end), end)
         if with_state:
             state, only_state = cache.table.saved_state(cache)
             others = self._layout.read(state, only_state=only_state)
@@ -116,12 +136,14 @@ class BlockCodec:
             if (found := _find(cells.positions, self._positions(section.kind, end, with_state=with_state))) is None:
                 return None
             chosen.append(found)
-        payloads: list[bytes] = []
+        payloads: list[Pieces] = []
         for layer, places in self._places.items():
             rows = [content[at].rows[index][chosen[at]] for at, index in places if content[at].rows]
             tokens = [content[0].tokens[chosen[0]]] * (layer in self._ngram_layers)
             header = _HEADER.pack(layer, end, with_state, self._checksums[layer])
-            payloads.append(b"".join((header, *(np.ascontiguousarray(each).data for each in (*rows, *tokens)))))
+            parts = [np.ascontiguousarray(each).data for each in (*rows, *tokens)]
+            # A view of a whole sequence would keep all of it in memory after its eviction.
+            payloads.append(Pieces([b"".join((header, *parts))] if cache.parked else [header, *parts]))
         return payloads
 
     def import_blocks(self, cache: KvSequence, blocks: Iterable[KvBlock]) -> None:
