@@ -28,6 +28,8 @@ Beyond it, the least recently used blocks are dropped.
 """
 RECENT_SECONDS = 600.0
 """A conversation is *recent* if it was used at most this long before the latest one."""
+FRESH_SECONDS = 3.0
+"""A new block of at most this age shows that its prompt may still be running."""
 SAME_USE_SECONDS = 2.0
 """Access times that differ by at most this much count as the same use of a block.
 
@@ -133,18 +135,27 @@ class Catalogue:
         """Whether a peer has listed new or reused blocks since the last call of `compare`."""
         return bool(self._news)
 
-    def add(self, node_id: NodeId, listed: BlockList, now: float) -> None:
-        """Record a node's list of blocks. Layers that several nodes have are fetched from the node added first.
+    @property
+    def has_new_snapshot(self) -> bool:
+        return any(key.name.with_state for key in self._news)
+
+    def add(self, node_id: NodeId, listed: BlockList, now: float) -> int:
+        """Record a node's list of blocks, and return how many tokens in it have just been computed.
+
+        Layers that several nodes have are fetched from the node added first.
 
         Raises:
             ProtocolError: the list is invalid.
         """
+        fresh_tokens = 0
         for block in listed.blocks:
             if block.kind >= len(listed.kinds) or block.first_layer >= block.end_layer:
                 raise ProtocolError("a listed block has no kind or no layers")
             key, used_at = BlockKey(listed.kinds[block.kind], block.name), now - block.age_seconds
             if not self._scope.covers(key.kind):
                 continue
+            if key not in self._known and block.age_seconds < FRESH_SECONDS and not key.name.with_state:
+                fresh_tokens += key.name.end - key.name.start
             known, copy = self._note(key, block.series), _Copy(node_id, block.first_layer, block.end_layer)
             if copy not in known.sizes or used_at > known.used_at + SAME_USE_SECONDS:
                 self._news.add(key)
@@ -158,6 +169,7 @@ class Catalogue:
         if len(self._known) > MOST_BLOCKS:
             for key in heapq.nlargest(MOST_BLOCKS // 8, self._known, key=self._order):
                 self.forget(key)
+        return fresh_tokens
 
     def forget(self, key: BlockKey) -> None:
         self._news.discard(key)

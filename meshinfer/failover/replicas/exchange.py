@@ -98,6 +98,10 @@ LONGEST_COPY_SECONDS = 120.0
 No call has a longer timeout. The caller of `copy` also applies its own deadline.
 """
 
+Share = Callable[[], float]
+"""Returns the fraction of time for which a transfer may use the link at this moment."""
+FULL_SPEED: Share = lambda: 1.0  # noqa: E731
+
 
 async def unless_silent(this_node: ThisNode, node_id: NodeId, call: Callable[[], Awaitable[None]]) -> None:
     """Run a call to a node, and cancel it if that node falls silent. `call` must not raise."""
@@ -221,8 +225,8 @@ class BlockExchange:
             raise ProtocolError("a list of blocks does not advance")
         return listed
 
-    async def fetch(self, node_id: NodeId, batch: Batch, network_share: float) -> tuple[BlockOutcome, ...]:
-        """Fetch blocks into this node's store, using the link for `network_share` of the time.
+    async def fetch(self, node_id: NodeId, batch: Batch, network_share: Share) -> tuple[BlockOutcome, ...]:
+        """Fetch blocks into this node's store, throttled to `network_share`.
 
         Returns one outcome per processed block, in order. The fetch may stop early, but processes at least one block.
 
@@ -281,7 +285,7 @@ class BlockExchange:
         while batch.blocks:
             if not self.may_fetch_from(request.source):
                 raise PeerLost(f"{self._node.called(request.source)} has other rules for the prefix cache")
-            outcomes = await self.fetch(request.source, batch, 1.0)
+            outcomes = await self.fetch(request.source, batch, FULL_SPEED)
             for block, outcome in zip(batch.blocks, outcomes, strict=False):
                 # Tolerate a missing periodic state snapshot (`series`), because a later one may have replaced it.
                 if outcome != "stored" and not block.series:
@@ -289,7 +293,7 @@ class BlockExchange:
             batch = replace(batch, blocks=batch.blocks[len(outcomes) :])
 
     async def _fetch_directly(
-        self, process: PieceProcess, number: int, node_id: NodeId, batch: Batch, network_share: float
+        self, process: PieceProcess, number: int, node_id: NodeId, batch: Batch, network_share: Share
     ) -> BlocksReport:
         assert self._store.directory is not None
         process.prepare()  # start this node's transfer process now, in parallel with the peer's
@@ -297,13 +301,13 @@ class BlockExchange:
         offer = decode(ChannelOffer, await self._node.mesh.call(node_id, OFFER_BLOCKS, encode(request), CALL_SECONDS))
         offer = self._node.with_route(node_id, with_host_first(offer, self._node.mesh.best_host(node_id)))
         directory = str(self._store.directory.absolute())
-        poll = partial(process.ask, LookAtBlocks(number))
-        slowness = min(1 / network_share, 4.0)
+        first_share = network_share()
+        slowness = min(1 / first_share, 2.0)
         is_started, report, seconds = threading.Event(), BlocksReport((), False, False), 0.01 * slowness
 
         def start() -> None:
             try:
-                process.ask(FetchBlocks(number, directory, offer, batch, network_share))
+                process.ask(FetchBlocks(number, directory, offer, batch, first_share))
             finally:
                 is_started.set()
 
@@ -316,7 +320,8 @@ class BlockExchange:
             await trio.to_thread.run_sync(start, abandon_on_cancel=True)
             while not report.is_over:
                 await trio.sleep(seconds)
-                report = await trio.to_thread.run_sync(poll, abandon_on_cancel=True)
+                poll = LookAtBlocks(number, network_share())
+                report = await trio.to_thread.run_sync(process.ask, poll, abandon_on_cancel=True)
                 seconds = min(1.5 * seconds, 0.05 * slowness)
                 if report.has_dialled:
                     self._opening.pop(number, None)
@@ -326,7 +331,7 @@ class BlockExchange:
         return report
 
     async def _receive_in_calls(
-        self, node_id: NodeId, kind: CacheKind, wanted: WantedBlock, network_share: float
+        self, node_id: NodeId, kind: CacheKind, wanted: WantedBlock, network_share: Share
     ) -> memoryview:
         """Fetch a packed block through control messages, and return it without its size prefix.
 
@@ -341,6 +346,6 @@ class BlockExchange:
                 raise ProtocolError(f"a block of {len(data)} bytes")
             (size,) = SIZE.unpack_from(data)
             wanted.check_size(size)
-            await trio.sleep(pacing_seconds(trio.current_time() - began, network_share))
+            await trio.sleep(pacing_seconds(trio.current_time() - began, network_share()))
             if len(chunk) < CHUNK_BYTES or len(data) >= SIZE.size + size:
                 return memoryview(data)[SIZE.size :]

@@ -8,16 +8,18 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import takewhile
 
+import trio
+
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
 from meshinfer.failover.replicas.catalogue import Catalogue, Comparison, Want
-from meshinfer.failover.replicas.exchange import BlockExchange
+from meshinfer.failover.replicas.exchange import FULL_SPEED, BlockExchange
 from meshinfer.models.transfer.blocks import Batch
-from meshinfer.models.transfer.throttling import LINGER_SECONDS, background_share
+from meshinfer.models.transfer.throttling import background_share
 from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.costs.measured import link_rates
-from meshinfer.planning.failover.restore import link_load
+from meshinfer.planning.failover.restore import sending_seconds
 from meshinfer.wire.blocks import MAX_LISTED, BlockPart, CacheScope, Cursor, ListBlocks
 
 log = logging.getLogger(__name__)
@@ -29,10 +31,10 @@ Larger batches delay newer conversations, which can take priority only between b
 handshakes.
 """
 PACED_BATCH_SECONDS = 4.0
-"""Maximum duration of a throttled batch of KV blocks.
-
-A batch's share of the network is fixed when it starts, so a new request may compete with it for this long.
-"""
+"""Expected duration of a throttled batch of KV blocks. A newer conversation's blocks wait for its end."""
+FULL_MARGIN = 1.5
+"""The network counts as full for this many times as long as the latest tokens' activations took, since more may follow."""
+LONGEST_FULL_SECONDS = 10.0
 STORE_SHARE = 0.5
 """Maximum fraction of this node's block store that the conversations selected in one pass may fill.
 
@@ -54,6 +56,8 @@ class BlockPull:
         """The missing blocks, in the order in which they are fetched."""
         self.unmet: list[Want] = []
         """KV blocks given up since the last `compare`, because they did not fit in the store or arrived damaged."""
+        self._full_until = -math.inf
+        """Until when a prompt's activations probably fill the network. New blocks show that seconds before gossip."""
 
     @classmethod
     async def begin(cls, this_node: ThisNode, exchange: BlockExchange, scope: CacheScope) -> BlockPull:
@@ -84,7 +88,8 @@ class BlockPull:
                 self.catalogue.forget_node(node_id)
                 self.wants = [want for want in self.wants if want.node_id != node_id]
                 self.unmet = [want for want in self.unmet if want.node_id != node_id]
-            self.catalogue.add(node_id, listed, self._store.clock())
+            if fresh_tokens := self.catalogue.add(node_id, listed, self._store.clock()):
+                await self._note_activations(fresh_tokens)
             cursor, wait_seconds = listed.cursor, 0.0
             if not listed.more:
                 return cursor
@@ -114,25 +119,25 @@ class BlockPull:
         parts = await self._node.in_thread(lambda: {(want.kind, want.block.part) for want in arrived})
         self.wants = [want for want in self.wants if (want.kind, want.block.part) not in parts]
 
-    async def background_share(self) -> float:
-        """Return the fraction of link time that background transfers may use.
+    async def _note_activations(self, tokens: int) -> None:
+        node, model_id, seconds = self._node, self.scope.model_id, 0.0
+        ready = [each.placement for each in node.instances_of(model_id) if each.state == "ready"]
+        for placement in (each for each in ready if len(each.seats) > 1):
+            card, topology = (await node.model_cards.get(model_id)).card, node.mesh.topology()
+            if card.digest == placement.model_digest and topology.by_id.keys() >= {*placement.node_ids}:
+                seconds += tokens * sending_seconds(placement, topology, card, node.settings.prefill_chunk_tokens)
+        now = trio.current_time()
+        self._full_until = min(max(self._full_until, now) + FULL_MARGIN * seconds, now + LONGEST_FULL_SECONDS)
 
-        Raises MeshinferError if the model's card is unavailable.
-        """
-        node, model_id = self._node, self.scope.model_id
-        topology, load = node.mesh.topology(), 0.0
-        # Treat the model as busy if its KV blocks were just used: they reveal a request seconds before gossip does.
-        is_busy = self._exchange.is_busy() or self._store.clock() < self.catalogue.used_at + LINGER_SECONDS
-        for instance in node.instances_of(model_id):
-            placement = instance.placement
-            if instance.state == "ready" and len(placement.seats) > 1 and (instance.sessions or is_busy):
-                card = (await node.model_cards.get(model_id)).card
-                if card.digest == placement.model_digest:
-                    load += link_load(placement, topology, card, node.settings.prefill_chunk_tokens)
-        return background_share(model_id, topology.nodes, load)
+    def background_share(self) -> float:
+        """The fraction of link time that background transfers may use at this moment."""
+        is_full = trio.current_time() < self._full_until
+        return background_share(self.scope.model_id, self._node.mesh.topology().nodes, gives_way=is_full)
 
-    async def fetch_batch(self, node_id: NodeId, network_share: float, among: Iterable[Want] | None = None) -> bool:
-        """Fetch the next batch of missing KV blocks from a node.
+    async def fetch_batch(
+        self, node_id: NodeId, among: Iterable[Want] | None = None, *, is_urgent: bool = False
+    ) -> bool:
+        """Fetch the next batch of missing KV blocks from a node, throttled unless it `is_urgent`.
 
         If the local store rejects a block, abandon all wanted blocks and return False. Otherwise return True.
 
@@ -142,12 +147,12 @@ class BlockPull:
             MeshinferError: the node sends no blocks.
         """
         most_bytes, topology = BATCH_BYTES, self._node.mesh.topology()
-        if network_share < 1 and node_id in topology.by_id:
+        if not is_urgent and node_id in topology.by_id:
             rate = link_rates(topology, node_id, self._node.node_id).speed.bandwidth_bytes_per_second
-            most_bytes = min(most_bytes, PACED_BATCH_SECONDS * network_share * rate)
+            most_bytes = min(most_bytes, PACED_BATCH_SECONDS * self.background_share() * rate)
         wants = _next_batch((want for want in among or self.wants if want.node_id == node_id), most_bytes)
         batch = Batch(wants[0].kind, tuple(want.block for want in wants), self.cleared_at)
-        outcomes = await self._exchange.fetch(node_id, batch, network_share)
+        outcomes = await self._exchange.fetch(node_id, batch, FULL_SPEED if is_urgent else self.background_share)
         settled: set[BlockPart] = set()
         for want, outcome in zip(wants, outcomes, strict=False):
             if outcome == "damaged":

@@ -30,13 +30,13 @@ RETRY_SECONDS = 1.0
 """The pause after a failure to replicate KV blocks. It doubles with each further one, up to `LONGEST_RETRY_SECONDS`."""
 LONGEST_RETRY_SECONDS = 4.0
 """Upper limit of the retry backoff. Raising it delays replication after a network outage."""
-LAG_SECONDS = 1.0
+LAG_SECONDS = 0.5
 """Interval for updating how far the replica is behind while a batch is being fetched or the store is full.
 
-A single batch can take a minute on Wi-Fi.
+A single batch can take a minute on Wi-Fi. It competes with a new prompt for up to this long.
 """
 LONG_BACKLOG = 32
-"""With more missing blocks than this, the replica's lag is recomputed only every `BACKLOG_SECONDS`.
+"""With more missing blocks than this, the replica's lag is recomputed only every `BACKLOG_SECONDS`, or for a snapshot.
 
 Each update looks up every block of the conversation, which takes 0.3 s of CPU time at 128,000 tokens.
 """
@@ -121,11 +121,11 @@ class Replica:
 
     async def _fetch(self, pull: BlockPull) -> None:
         """Fetch one batch of KV blocks, updating the replication lag meanwhile. Raises MeshinferError on failure."""
-        done, failure, share = trio.Event(), None, await pull.background_share()
+        done, failure = trio.Event(), None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_lag, pull, done)
             try:
-                has_room = await pull.fetch_batch(self._source, share)
+                has_room = await pull.fetch_batch(self._source)
                 self._note_lag(pull)
                 if not has_room:
                     await trio.sleep(FULL_SECONDS)
@@ -155,7 +155,8 @@ class Replica:
 
     async def _compare(self, pull: BlockPull) -> None:
         now = trio.current_time()
-        if len(pull.wants) <= LONG_BACKLOG or now >= self._compared_at + BACKLOG_SECONDS:
+        is_due = now >= self._compared_at + BACKLOG_SECONDS or pull.catalogue.has_new_snapshot
+        if is_due or len(pull.wants) <= LONG_BACKLOG:
             self._compared_at = now
             await pull.compare()
 

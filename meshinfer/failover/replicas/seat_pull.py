@@ -186,7 +186,7 @@ class SeatPull:
             while self._pull and (wants := [want for want in self.wants if want.node_id == node_id]):
                 pull = self._pull
                 if awaited := list(filter(self._is_awaited, wants)):
-                    await pull.fetch_batch(node_id, 1.0, awaited)
+                    await pull.fetch_batch(node_id, awaited, is_urgent=True)
                 elif any(map(self._is_awaited, self.wants)):
                     # Pause this background fetch while urgent blocks from another node need this node's link.
                     with trio.move_on_after(AWAITED_SECONDS):
@@ -205,7 +205,7 @@ class SeatPull:
 
     async def _fetch_in_background(self, pull: BlockPull, node_id: NodeId, wants: Sequence[Want]) -> None:
         with trio.CancelScope() as self._background[node_id]:
-            await pull.fetch_batch(node_id, await pull.background_share(), wants)
+            await pull.fetch_batch(node_id, wants)
         if self._background.pop(node_id).cancelled_caught:
             await pull.drop_arrived(wants)
 

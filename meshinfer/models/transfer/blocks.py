@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import struct
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -133,9 +133,10 @@ class FetchBlocks:
 
 @dataclass(frozen=True, slots=True)
 class LookAtBlocks:
-    """Poll the progress of a block download. The reply is a `BlocksReport`."""
+    """Poll the progress of a block download, and set its share of the network. The reply is a `BlocksReport`."""
 
     number: int
+    network_share: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,9 +176,10 @@ class BlockTransfers:
         download = self._downloads[fetch.number] = _BlockDownload(self._server, self._store(fetch.directory), fetch)
         download.start()
 
-    def report(self, number: int) -> BlocksReport:
+    def report(self, number: int, network_share: float) -> BlocksReport:
         if (download := self._downloads.get(number)) is None:
             raise PeerLost("the transfer process was started again")
+        download.network_share = network_share
         if is_over := not download.is_alive():
             del self._downloads[number]
         return BlocksReport(tuple(download.outcomes), is_over, download.channel is not None)
@@ -198,7 +200,7 @@ class _BlockDownload(threading.Thread):
     def __init__(self, server: PieceServer, store: BlockStore, fetch: FetchBlocks) -> None:
         super().__init__(name="blocks", daemon=True)
         self._server, self._store, self._fetch = server, store, fetch
-        self._is_cancelled = False
+        self._is_cancelled, self.network_share = False, fetch.network_share
         self.channel: PieceChannel | None = None
         self.outcomes: list[BlockOutcome] = []
 
@@ -222,16 +224,16 @@ class _BlockDownload(threading.Thread):
         channel.request(range(len(batch.blocks)))
         for wanted in batch.blocks:
             # Read the size prefix without throttling: the wait for it is the sender's disk read, not network use.
-            (size,) = SIZE.unpack(self._receive(channel, SIZE.size, 1.0))
+            (size,) = SIZE.unpack(self._receive(channel, SIZE.size, lambda: 1.0))
             wanted.check_size(size)
-            rest = self._receive(channel, size, self._fetch.network_share)
+            rest = self._receive(channel, size, lambda: self.network_share)
             self.outcomes.append(unpack_into(self._store, batch, wanted, rest))
             if self.outcomes[-1] == "refused":
                 return
 
-    def _receive(self, channel: PieceChannel, size: int, network_share: float) -> memoryview:
+    def _receive(self, channel: PieceChannel, size: int, network_share: Callable[[], float]) -> memoryview:
         data, filled = memoryview(bytearray(size)), 0
-        for received in channel.receive(size, lambda: network_share):
+        for received in channel.receive(size, network_share):
             data[filled : filled + len(received)] = received
             filled += len(received)
         return data

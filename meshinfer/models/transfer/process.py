@@ -446,8 +446,8 @@ class _Worker:
                 return self._blocks.offer(request)
             case FetchBlocks():
                 self._blocks.fetch(request)
-            case LookAtBlocks(number):
-                return self._blocks.report(number)
+            case LookAtBlocks(number, network_share):
+                return self._blocks.report(number, network_share)
             case StopDownload(number):
                 self._blocks.stop(number)
             case _:

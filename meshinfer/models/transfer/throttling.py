@@ -1,8 +1,7 @@
 """Decides how transfers are throttled, so that they do not slow down inference.
 
 A model's background streams (spare copies of weights, and KV cache replicas) share one network budget, because Wi-Fi is
-a shared medium. Each stream computes the budget from the current load, and divides it by the number of streams on the
-nodes' cards.
+a shared medium. Each stream divides it by the number of streams on the nodes' cards.
 """
 
 from __future__ import annotations
@@ -23,17 +22,13 @@ TRICKLE_SHARE = 0.03
 """Share of network time for background copies under full load. It is above 0 so that they finish in a busy mesh."""
 
 
-def background_share(model_id: ModelId, cards: Sequence[NodeCard], link_load: float = 0.0) -> float:
-    """The share of network time that each of a model's background transfers may use.
-
-    `link_load` is the share of network time that inference requests already use.
-    """
-    # Use a third of the idle time: requests and copies are bursty, and delay each other well before the link is full.
-    budget = max(TRICKLE_SHARE, min(SMALL_NETWORK_SHARE, (1 - link_load) / 3))
+def background_share(model_id: ModelId, cards: Sequence[NodeCard], *, gives_way: bool) -> float:
+    """The share of network time that each of a model's background transfers may use."""
+    budget = TRICKLE_SHARE if gives_way else SMALL_NETWORK_SHARE
     placed = {each.placement_id for card in cards for each in card.placements if each.model_id == model_id}
     replicas = (each for card in cards for each in card.replicas if each.placement_id in placed)
     # Under load, count every KV replica as an active stream, because each request makes all replicas fall behind.
-    streams = sum(link_load > 0 or each.behind_tokens > 0 for each in replicas)
+    streams = sum(gives_way or each.behind_tokens > 0 for each in replicas)
     streams += sum(each.model_id == model_id for card in cards for each in card.transfers)
     return budget / max(1, streams)
 
@@ -69,7 +64,7 @@ class RightOfWay:
         It drops to the minimum while any node serves requests, because unlike a KV replica this copy need not keep up
         with them.
         """
-        return background_share(model_id, cards, link_load=float(self._is_any_answering(cards, now)))
+        return background_share(model_id, cards, gives_way=self._is_any_answering(cards, now))
 
     def _is_any_answering(self, cards: Sequence[NodeCard], now: float) -> bool:
         for card in cards:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import fsum, inf
 
 from meshinfer.base.ids import NodeId
@@ -102,12 +102,11 @@ def prefill_seconds(
     return max(0.0, until(end) - until(start))
 
 
-def link_load(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> float:
-    """The share of prefill time spent sending activations, if all links share one medium. 1 means network-bound."""
+def sending_seconds(placement: Placement, topology: Topology, card: ModelCard, chunk_tokens: int) -> float:
+    """For how long the activations of one prompt token occupy the network, if all links share one medium."""
     workload = Workload(chunk_tokens + 2, 1, prompt_tokens=chunk_tokens + 1)
-    predicted = predict_placement(placement, topology, card, workload, chunk_tokens)
-    sending = fsum(hop.chunk_seconds for hop in predicted.hops)
-    return sending and sending / max(sending, *(stage.chunk_seconds for stage in predicted.stages))
+    predicted = predict_placement(replace(placement, chunk_tokens=0), topology, card, workload, chunk_tokens)
+    return fsum(hop.chunk_seconds for hop in predicted.hops) / chunk_tokens
 
 
 def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card: ModelCard, tokens: int) -> float:

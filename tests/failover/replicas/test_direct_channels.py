@@ -81,7 +81,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
 
 async def test_blocks_come_over_one_channel_without_those_that_are_gone(pair: Pair) -> None:
     pair.source.drop(KIND, NAMES[-1])
-    assert await pair.exchange.fetch(SOURCE, pair.batch(), 0.25) == ("stored", "stored", "stored", "gone")
+    assert await pair.exchange.fetch(SOURCE, pair.batch(), lambda: 0.25) == ("stored", "stored", "stored", "gone")
     assert holds(pair.copy, NAMES[:-1], LAYER_BYTES)
     assert pair.calls == {OFFER_BLOCKS: 1}
 
@@ -90,14 +90,14 @@ async def test_blocks_come_in_control_messages_if_no_channel_opens(pair: Pair, m
     monkeypatch.setattr("meshinfer.failover.replicas.exchange.FIRST_REDIAL_SECONDS", 300.0)
     pair.spoils_offers = True
     for _ in range(2):
-        assert await pair.exchange.fetch(SOURCE, pair.batch(), 1.0) == ("stored",) * 4
+        assert await pair.exchange.fetch(SOURCE, pair.batch(), lambda: 1.0) == ("stored",) * 4
     assert holds(pair.copy, NAMES, LAYER_BYTES)
     assert (pair.calls[OFFER_BLOCKS], pair.calls[BLOCK_CHUNK]) == (1, 2 * 4 * 6)
 
 
 async def test_block_that_is_larger_than_listed_ends_the_channel(pair: Pair) -> None:
     with pytest.raises(PeerLost, match="broke"):
-        await pair.exchange.fetch(SOURCE, pair.batch(most_bytes=LAYER_BYTES), 1.0)
+        await pair.exchange.fetch(SOURCE, pair.batch(most_bytes=LAYER_BYTES), lambda: 1.0)
     assert pair.copy.usage() == []
 
 
@@ -105,12 +105,12 @@ async def test_clear_refuses_blocks_that_were_listed_before(pair: Pair) -> None:
     write(pair.copy, chain(2, 10))
     batch = pair.batch()
     pair.copy.clear()
-    assert await pair.exchange.fetch(SOURCE, batch, 1.0) == ("refused",)
+    assert await pair.exchange.fetch(SOURCE, batch, lambda: 1.0) == ("refused",)
     assert pair.copy.usage() == []
 
 
 async def test_blocks_are_urgent_at_both_ends_until_their_channel_closes(pair: Pair) -> None:
-    await pair.exchange.fetch(SOURCE, pair.batch(), 0.25)
+    await pair.exchange.fetch(SOURCE, pair.batch(), lambda: 0.25)
     assert not pair.exchange.is_opening(SOURCE)
     for process in pair.processes:
         assert process.has_urgent_work

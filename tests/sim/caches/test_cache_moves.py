@@ -197,7 +197,7 @@ async def test_a_session_waits_for_its_own_blocks_and_not_for_others(autojump_cl
         fetch = exchange.fetch
 
         async def only_at_full_speed(node_id, batch, network_share: float):
-            if network_share < 1:
+            if network_share() < 1:
                 await trio.sleep_forever()
             return await fetch(node_id, batch, network_share)
 

@@ -16,17 +16,19 @@ from trio.testing import MockClock
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.units import KIB
 from meshinfer.extras.simulator.cluster import Cluster, SimNode, at_once
-from meshinfer.failover.replicas import exchange
+from meshinfer.failover.replicas import exchange, pulling
 from meshinfer.failover.replicas.pulling import BlockPull
 from meshinfer.failover.replicas.replica import POLL_SECONDS, RELIST_SECONDS, Replica
 from meshinfer.failover.replicas.seat_pull import MOST_FAILURES, REST_SECONDS, SeatPull
 from meshinfer.models.transfer.blocks import pack
+from meshinfer.models.transfer.exchange import SMALL_NETWORK_SHARE
+from meshinfer.models.transfer.throttling import TRICKLE_SHARE
 from meshinfer.planning.failover.replicas import replica_node
 from meshinfer.planning.workload import Workload
 from meshinfer.prefix_cache.blocks import BlockName, BlockNames
 from meshinfer.prefix_cache.limits import CacheLimits
 from meshinfer.topology.card import ReplicaReport
-from meshinfer.wire.blocks import BLOCK_CHUNK, LIST_BLOCKS, MAX_LISTED, Cursor
+from meshinfer.wire.blocks import BLOCK_CHUNK, LIST_BLOCKS, MAX_LISTED, CacheScope, Cursor
 from tests.failover.replicas.blocks_kit import KIND, LAYERS, SCOPE, block, chain, holds, write
 from tests.tools.damaged_blocks import damage_block
 
@@ -94,9 +96,31 @@ async def test_latest_conversation_comes_first_and_parents_before_children(autoj
         assert from_anna == [*((name, range(1, 3)) for name in new), *((name, range(3)) for name in old)]
         assert pull.behind_tokens == 600
         for node in (anna, ben):
-            assert await pull.fetch_batch(node.node_id, 1.0)
+            assert await pull.fetch_batch(node.node_id, is_urgent=True)
         assert holds(taker.block_store, [*old, *new])
         assert not taker.block_store.entries(KIND.model_digest, range(4, 8))
+
+
+async def test_replicas_give_way_only_while_a_prompt_fills_the_network(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    del autojump_clock
+    monkeypatch.setattr(pulling, "sending_seconds", lambda *_: 0.01)
+    async with Cluster(random.Random(1)).running(3) as cluster:
+        origin = cluster.nodes[0]
+        await cluster.ask(origin, cluster.request([7] * 300, 5, workload=Workload(512, 1)))
+        await trio.sleep(10)
+        placement = origin.instances()[0].placement
+        source = placement.seats[0].node_id
+        other = next(each for each in cluster.nodes if each.node_id != source)
+        pull = await BlockPull.begin(other.services.this_node, exchange_of(other), CacheScope.of_seat(placement, 0))
+        cursor = await pull.list_from(source, Cursor(), 0.0, 1.0)
+        assert pull.background_share() == SMALL_NETWORK_SHARE, "old blocks say nothing about the present"
+        await cluster.ask(origin, cluster.request([8] * 400, 5, workload=Workload(512, 1)))
+        await pull.list_from(source, cursor, 0.0, 1.0)
+        assert pull.background_share() <= TRICKLE_SHARE
+        await trio.sleep(pulling.LONGEST_FULL_SECONDS)
+        assert pull.background_share() == SMALL_NETWORK_SHARE
 
 
 async def test_overlapping_blocks_count_once_in_the_lag(autojump_clock: MockClock) -> None:
