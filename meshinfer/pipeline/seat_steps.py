@@ -90,7 +90,9 @@ class SeatSteps:
         earlier, control = self.submitted, step.control
         self._collect(step if earlier and self._may_follow(earlier.control, control) else None)
         self._submit(step)
-        if not (self._stage.is_asynchronous and control.rows) or control.recalls or control.parts:
+        stage = self._stage
+        is_queued = stage.is_asynchronous and (not control.parts or (stage.queues_chunks and not control.samples))
+        if not (is_queued and control.rows and stage.computes(control)):
             self._collect(None)
 
     def collect(self, *, may_run_ahead: bool = False) -> None:
@@ -110,7 +112,9 @@ class SeatSteps:
 
     def _may_follow(self, earlier: StepControl, later: StepControl) -> bool:
         """Whether `later` may be submitted before `earlier` is finished: both are plain, and of one kind and size."""
-        if later.operations or later.started or later.ended or later.recalls or later.parts or not later.rows:
+        if later.operations or later.started or later.ended or later.recalls or not later.rows:
+            return False
+        if later.parts != earlier.parts:
             return False
         if earlier.feeds_head or earlier.scored_ids or self._stage.needs_state_after(earlier):
             return False

@@ -285,8 +285,9 @@ class PipelineStage(EngineStage):
         ((_, position, count),) = control.rows
         if part == "compute":
             outputs = self._compute(control if control.parts else replace(control, parts=(part,)), tokens, carried)
-            self.record()
-            self.release_buffers()
+            if not self.queues_chunks:
+                self.record()
+                self.release_buffers()
             return () if outputs is None else outputs
         if trace.tokens[position : position + count] != tokens.tolist()[0]:
             raise ProtocolError(
