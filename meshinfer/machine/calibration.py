@@ -33,7 +33,7 @@ HALF_LIFE_SECONDS = 900.0
 """Half-life of past step times in the speed calibration. A laptop may heat up, be unplugged or move in 15 minutes."""
 KINDS_LIMIT = 16
 """Maximum number of weight formats to calibrate, equal to the number of speeds that a node's card can hold."""
-_PREFILL_RATES = ("flops_per_second", "attention_flops_per_second", "pass_bytes_per_second")
+PREFILL_RATES = ("flops_per_second", "attention_flops_per_second", "pass_bytes_per_second")
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,5 +92,5 @@ class Calibration:
         """
         corrected = speed.slower(self.factor(kind))
         return replace(
-            corrected, **{name: min(getattr(corrected, name), getattr(speed, name)) for name in _PREFILL_RATES}
+            corrected, **{name: min(getattr(corrected, name), getattr(speed, name)) for name in PREFILL_RATES}
         )

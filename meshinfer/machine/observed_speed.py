@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from meshinfer.machine.calibration import PREFILL_RATES
 from meshinfer.planning.costs.cost import ModelWork, StageSpeed, decode_time, prefill_time
 from meshinfer.topology.placement import Seat
 from meshinfer.topology.speed import NodeSpeed
@@ -21,9 +22,9 @@ _ROUNDS = 6
 
 
 def observed_speed(
-    work: ModelWork, seat: Seat, heartbeat: Heartbeat, assumed: NodeSpeed, completed: Callable[[NodeSpeed], NodeSpeed]
+    work: ModelWork, seat: Seat, heartbeat: Heartbeat, start: NodeSpeed, completed: Callable[[NodeSpeed], NodeSpeed]
 ) -> NodeSpeed | None:
-    """Scale `assumed` until the cost model gives the runner's step times. None if it has timed too few steps.
+    """Scale the speed `start` until the cost model gives the runner's step times. None if it has timed too few steps.
 
     `completed` adds the speeds of recurrent layers, as a planner does.
     """
@@ -34,7 +35,7 @@ def observed_speed(
     def stage(speed: NodeSpeed) -> StageSpeed:
         return StageSpeed(seat.start, seat.end, (completed(speed),))
 
-    speed = assumed
+    speed = start
     for _ in range(_ROUNDS):
         if has_decoded:
             step = decode_time(work, stage(speed), round(heartbeat.step_sessions), heartbeat.step_context_tokens)
@@ -42,5 +43,9 @@ def observed_speed(
         if chunks.seconds:
             chunk = prefill_time(work, stage(speed), round(chunks.tokens), chunks.context_tokens)
             scaled = speed.slower(chunks.seconds / chunk.seconds)
-            speed = replace(speed, flops_per_second=scaled.flops_per_second) if has_decoded else scaled
+            speed = with_prefill_of(scaled, speed) if has_decoded else scaled
     return speed
+
+
+def with_prefill_of(other: NodeSpeed, speed: NodeSpeed) -> NodeSpeed:
+    return replace(speed, **{name: getattr(other, name) for name in PREFILL_RATES})

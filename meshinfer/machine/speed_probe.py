@@ -33,7 +33,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.nurseries import alongside
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.machine.calibration import Calibration
-from meshinfer.machine.observed_speed import observed_speed
+from meshinfer.machine.observed_speed import observed_speed, with_prefill_of
 from meshinfer.machine.slow_models import SlowModels
 from meshinfer.machine.speed_book import KINDS_LIMIT, SpeedBook, is_disturbed, without_load
 from meshinfer.machine.speed_process import ProbeQuestion
@@ -125,7 +125,7 @@ class SpeedProbe:
         self._throttling = Throttling()
         self._slow_models = SlowModels()
         self._observed: dict[str, NodeSpeed] = {}
-        """The speeds of real steps by weight format, until a probe has measured any."""
+        """The speeds of real steps by weight format. They stand in for a probe, and correct a GPU's rates of prefill."""
         self._steps: dict[SeatKey, int] = {}
         """Each live runner's count of timed decode steps at the last poll."""
         self._published: dict[str, NodeSpeed] = {}
@@ -186,6 +186,7 @@ class SpeedProbe:
             )
             return
         self._times_yielded = 0
+        self._observed.clear()
         if any(is_disturbed(each) for each in report.kinds):
             log.info("other programs disturbed the speed probe of %s", ", ".join(due))
         for kind in book.measured(report, trio.current_time(), due):
@@ -256,16 +257,20 @@ class SpeedProbe:
                 steps = heartbeat.timed_steps - before
                 self._calibration.observe(kind, predicted, heartbeat.computing_seconds, steps, trio.current_time())
         self._notice_throttling(book, stepping)
-        for key, (heartbeat, placement, card) in () if book.by_kind else running.items():
+        for key, (heartbeat, placement, card) in running.items():
             if card and (seat := placement.seats[key.seat_index]).ranks == 1:
-                self._observe(card, seat, heartbeat)
+                self._observe(book, card, seat, heartbeat)
         self._publish(book)
 
-    def _observe(self, card: ModelCard, seat: Seat, heartbeat: Heartbeat) -> None:
+    def _observe(self, book: SpeedBook, card: ModelCard, seat: Seat, heartbeat: Heartbeat) -> None:
         arithmetic, node = self._ports.arithmetic, self._ports.own_card and self._ports.own_card()
-        work, kind = model_work(card, arithmetic), engine_kind(card.weight_kind, arithmetic)
+        kind, is_gpu = engine_kind(card.weight_kind, arithmetic), node is None or arithmetic is Arithmetic.AS_STORED
+        # On a GPU, small experts reach a fraction of the rate of the probe's dense layers.
+        if book.by_kind and not (is_gpu and heartbeat.chunks.seconds and kind in book.by_kind):
+            return
+        start = book.by_kind[kind].speed if book.by_kind else UNMEASURED_NODE
         speed = observed_speed(
-            work, seat, heartbeat, UNMEASURED_NODE, lambda each: with_recurrences(each, (), node, card)[0]
+            model_work(card, arithmetic), seat, heartbeat, start, lambda it: with_recurrences(it, (), node, card)[0]
         )
         if speed and self._is_plausible(kind, speed):  # planners apply other programs' load themselves
             self._observed[kind] = speed.slower(1 / node.slowdown) if node else speed
@@ -349,6 +354,8 @@ class SpeedProbe:
 
     def _corrected(self, book: SpeedBook, kind: str, measured: NodeSpeed) -> NodeSpeed:
         speed = self._calibrated(book, kind, measured).slower(self._throttling.factor)
+        if observed := self._observed.get(kind):
+            speed = with_prefill_of(observed, speed)
         return speed if self._is_plausible(kind, speed) else measured
 
     # --- speed.json -----------------------------------------------------------------------------

@@ -158,10 +158,13 @@ class _Probe:
     def weights(self, kind: str, shape: LayerShape, common: NodeSpeed, seconds: float) -> MeasuredKind:
         end = time.monotonic() + seconds
         one = transformer(shape, 1, TYPES[kind])
-        flops, unpacking = self._prefill(one, shape, common, 0.4 * seconds)
         sampling = self._sampling(shape.vocabulary, 0.03 * seconds)
         working_set = beyond_caches(WORKING_SET_BYTES) if self._is_cpu else GPU_WORKING_SET_BYTES
         layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
+        # A GPU computes one layer's chunk in a tenth of a millisecond, which is less than the step's overhead.
+        flops, unpacking = self._prefill(
+            one if self._is_cpu else replace(one, layers=layers), shape, common, 0.4 * seconds
+        )
         with self._loaded(replace(one, layers=layers)) as steps:
             alone = self._repeat(steps.run, 0.6 * (end - time.monotonic()))
             more = self._repeat(partial(steps.run, rows=BATCH_ROWS), end - time.monotonic()).median - alone.median
@@ -184,11 +187,16 @@ class _Probe:
         """
         short = SHORT_CHUNK_TOKENS
         with self._loaded(model) as steps:
-            few = self._less_overheads(self._repeat(partial(steps.run, short), 0.3 * seconds).median, common, 1)
+
+            def layer_seconds(tokens: int, share: float) -> float:
+                median = self._repeat(partial(steps.run, tokens), share * seconds).median
+                return self._less_overheads(median, common, model.layers) / model.layers
+
+            few = layer_seconds(short, 0.3)
             long = 2 * short
-            while long < CHUNK_TOKENS and 3 * few * 2 * long / short <= 0.7 * seconds:
+            while long < CHUNK_TOKENS and 3 * few * model.layers * 2 * long / short <= 0.7 * seconds:
                 long *= 2
-            many = self._less_overheads(self._repeat(partial(steps.run, long), 0.7 * seconds).median, common, 1)
+            many = layer_seconds(long, 0.7)
         least, most = (2 * count * (model.layer_weights + shape.hidden * count) for count in (short, long))
         # To limit noise, assume that arithmetic takes between half and all of the long chunk's time.
         flops = min(max((most - least) / max(many - few, _LEAST_SHARE_LEFT * many), most / many), 2 * most / many)
