@@ -150,7 +150,8 @@ class Bench:
 
         load()
         seats = instances(group.agents["n0"])[0]["placement"]["seats"]
-        note(f"  {seats}")
+        gpus = [each["device_id"] for seat in seats for each in seat.get("offload", {}).get("gpus", ())]
+        assert self.given.engine == "mlx" or gpus == [self.device] * len(nodes), f"not on the GPU: {seats}"
         return Side(url, self.model, load)
 
     def compare(
@@ -173,27 +174,29 @@ class Bench:
         command = sys.executable, "-m", "scripts.bench.gpu_limit", self.model, *map(str, self.given.tokens)
         return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
 
-    def failover(self) -> tuple[float, float]:
-        """The pause when the second of two stages is killed beside a spare node, and the mesh's prediction of it."""
+    def failover(self, *, is_first_turn: bool) -> tuple[float, float]:
+        """The pause when a stage is killed beside a spare node, and the mesh's prediction of it.
+
+        In a conversation's first turn, the replica may still be behind. Before a later turn, it has caught up.
+        """
         with self.mesh(OneMachine, 3) as group:
-            side, predicted = self.ours(group), list[float]()
+            side, prompt, predicted = self.ours(group), text(min(self.given.tokens)), list[float]()
+
+            def loss() -> dict[str, Any]:
+                failovers = get(group.agents["n0"], "/topology/losses")["failovers"]
+                return next(each for each in failovers if each["node_id"] == group.agents["n1"].node_id)
 
             def kill(tokens: int) -> None:
                 if tokens == ANSWER_TOKENS:
-                    failovers = get(group.agents["n0"], "/topology/losses")["failovers"]
-                    lost = next(each for each in failovers if each["node_id"] == group.agents["n1"].node_id)
-                    note(f"  {lost}")
-                    predicted.append(lost["pause_seconds"])
+                    predicted.append(loss()["pause_seconds"])
                     group.kill("n1")
 
-            def has_standby() -> bool:
-                failovers = get(group.agents["n0"], "/topology/losses")["failovers"]
-                return all(
-                    seat["standby"] == "ready" for each in failovers for seat in each["seats"][:1] if seat["seat_index"]
-                )
-
-            wait_for("the spare node has its standby", 120, has_standby)
-            times = side.stream(text(min(self.given.tokens)), 4 * ANSWER_TOKENS, kill)
+            wait_for("the spare node has its standby", 120, lambda: loss()["seats"][0]["standby"] == "ready")
+            if not is_first_turn:
+                side.stream(prompt, ANSWER_TOKENS)
+                wait_for("it has a replica", 300, lambda: loss()["recomputed_tokens"] < TURN_TOKENS < loss()["tokens"])
+                prompt += f" {text(TURN_TOKENS)}"
+            times = side.stream(prompt, 4 * ANSWER_TOKENS, kill)
         return max(later - earlier for earlier, later in pairwise(times)), predicted[0]
 
 
@@ -232,11 +235,10 @@ def main() -> None:
         bench.compare("two on a fast link", OneMachine, 2, short, partial(long, min(given.tokens) // 2))
     if "wifi" in given.parts:
         bench.compare("two on Wi-Fi", partial(WifiLaptops, radio=WIFI), 2, short, partial(long, min(given.tokens) // 2))
-    if "failover" in given.parts:
-        pauses, predictions = zip(*(bench.failover() for _ in range(given.rounds)), strict=True)
-        print(
-            f"\nA failover at {min(given.tokens):,} tokens pauses for {spread(pauses)} s; predicted: {spread(predictions)} s."
-        )
+    for turn in ("a later", "the first") if "failover" in given.parts else ():
+        found = [bench.failover(is_first_turn=turn == "the first") for _ in range(given.rounds)]
+        pauses, predictions = map(spread, zip(*found, strict=True))
+        print(f"\nA failover in {turn} turn, at {min(given.tokens):,} tokens: {pauses} s; predicted: {predictions} s.")
 
 
 if __name__ == "__main__":

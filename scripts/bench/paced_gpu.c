@@ -9,7 +9,7 @@
 #define MEMORY_BYTES (32ull << 30)
 #include "emulated_gpu.h"
 
-enum { NOISE = 1 << 20, TINY_BYTES = 8 << 20, PAGE_BYTES = 4096 };
+enum { NOISE = 1 << 20, TINY_BYTES = 8 << 20, TINY_CONTEXT = 4096, PAGE_BYTES = 4096 };
 // In bytes or operations per second. They give llama.cpp's published rates for Qwen3.6-35B-A3B on that GPU.
 static const double WEIGHT_RATE = 480e9, PRODUCT_RATE = 42e12, KV_RATE = 1400e9, ATTENTION_RATE = 150e12;
 static const double UPLOAD_RATE = 25e9;  // PCIe 4.0 with 16 lanes
@@ -50,7 +50,7 @@ static void pool(struct ggml_tensor *node) {
 }
 
 static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *graph) {
-    double began = MAX(now(), busy_until), bytes = 0, operations = 0, attention = 0;
+    double began = MAX(now(), busy_until), bytes = 0, operations = 0, attention = 0, context = 0;
     int sampling = graph->n_nodes;  // the first node after the logits
     for (int index = 0; index < graph->n_nodes; index++) {
         struct ggml_tensor *node = graph->nodes[index], *first = node->src[0];
@@ -62,11 +62,12 @@ static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *grap
             if (!strcmp(node->name, "result_output")) sampling = index + 1;
         } else if (node->op == GGML_OP_FLASH_ATTN_EXT) {
             double rows = node->src[3]->ne[0], slices = node->src[3]->ne[3];  // of the mask
+            context = rows;
             double keys = rows * slices * node->src[1]->ne[0] * node->src[1]->ne[2];
             attention += MAX(4 * keys / KV_RATE, 4 * ggml_nelements(first) * rows / ATTENTION_RATE);
         }
     }
-    if (bytes < TINY_BYTES) return compute_on_cpu(backend, graph, 0, graph->n_nodes);
+    if (bytes < TINY_BYTES && context < TINY_CONTEXT) return compute_on_cpu(backend, graph, 0, graph->n_nodes);
     busy_until = began + MAX(bytes / WEIGHT_RATE, operations / PRODUCT_RATE) + attention;
     for (int index = 0; index < graph->n_nodes; index++) {
         struct ggml_tensor *node = graph->nodes[index];
