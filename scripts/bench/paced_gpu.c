@@ -99,6 +99,7 @@ static void clear(ggml_backend_buffer_t buffer, uint8_t value) {
 }
 
 static bool copy(ggml_backend_buffer_t buffer, const struct ggml_tensor *source, struct ggml_tensor *tensor) {
+    if (source->buffer->buft != &memory && !ggml_backend_buffer_is_host(source->buffer)) return false;
     upload(buffer, tensor, source->data, 0, ggml_nbytes(source));
     return true;
 }
