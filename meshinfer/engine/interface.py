@@ -248,6 +248,11 @@ class LayerPrefill(Protocol):
         ...
 
 
+class SubmitAhead(Protocol):
+    def __call__(self, tokens: Array, carried: Sequence[Array] = (), /) -> None:
+        """Submit a prepared decode step. `tokens` has one id for each row, as a list or from the sampler's `go_on`."""
+
+
 class EngineStage(Protocol):
     """A loaded range of layers, with a KV cache for each running session.
 
@@ -449,11 +454,11 @@ class EngineStage(Protocol):
         """Prepare the expected next decode step. Called while the runner is idle."""
         return
 
-    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
-        """Prepare the decode step that follows `control`, on an asynchronous stage with all layers.
+    def prepare_ahead(self, control: StepControl) -> SubmitAhead | None:
+        """Prepare the decode step that follows `control`, on an asynchronous stage. None if it cannot run ahead.
 
-        Returns a function for the sampler's `go_on`, which submits that step, or None if it cannot run ahead. After that
-        call, the next `forward` is this step, without the rows that have sampled a stop token.
+        The result is called before any other method, or never. After that call, the next `forward` is this step, without
+        the rows that have sampled a stop token.
         """
         del control
         return None
@@ -578,12 +583,10 @@ class SampleInput:
         return self.sampling.temperature == 0 or self.sampling.top_p < _TOP_P_GREEDY or self.sampling.top_k == 1
 
     @property
-    def is_plain(self) -> bool:
-        """Whether the result is the likeliest token of the unchanged logits. Such rows are sampled in one operation."""
+    def reads_all_logits(self) -> bool:
+        """Whether the request changes or scores the logits, so that their blocks' maxima do not suffice."""
         sampling = self.sampling
-        changes = self.wants_logprobs or self.allowed is not None or sampling.logit_bias or needs_history(sampling)
-        others = self.may_exclude_likeliest or self.index < sampling.min_tokens
-        return self.is_greedy and not changes and not others
+        return self.wants_logprobs or self.allowed is not None or bool(sampling.logit_bias) or needs_history(sampling)
 
     @property
     def may_exclude_likeliest(self) -> bool:

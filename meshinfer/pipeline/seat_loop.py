@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from meshinfer.base.errors import ProtocolError, Refused
@@ -226,8 +227,7 @@ class SeatLoop:
             if scheduler is None or self._prefills.has_work:
                 self._steps.collect()
             if not self._prefills.work(scheduler) and scheduler is not None and scheduler.has_work:
-                collect = partial(self._steps.collect, may_run_ahead=self._is_alone)
-                take_turn(scheduler, self._stage, self._run_step, collect, self._wait, self._now)
+                self._take_turn(scheduler)
         except PipelineBroken as error:
             self._break(error)
         except ProtocolError as error:
@@ -236,6 +236,10 @@ class SeatLoop:
             # Some session's state is inconsistent. Drop all, so that resumed sessions prefill from the start.
             self._stage.clear()
         self._refresh()
+
+    def _take_turn(self, scheduler: Scheduler) -> None:
+        collect = partial(self._steps.collect, may_run_ahead=self._is_alone)
+        take_turn(scheduler, self._stage, self._run_step, collect, self._wait, self._now)
 
     def _write_while_idle(self) -> float:
         """Use idle time to write one pending KV cache block. Returns how long to wait for the next message."""
@@ -258,9 +262,11 @@ class SeatLoop:
     def _next_mail(self, timeout_seconds: float) -> Mail | None:
         mail = self._mailbox.take(0)
         if mail is None and timeout_seconds:
-            if not self._is_alone:
-                self._stage.build_ahead()  # prepare the next decode step while the other stages compute
+            start = None if self._is_alone else self._steps.prepare_next()
             mail = self._mailbox.take(timeout_seconds)
+            if start and isinstance(mail, Arrived) and mail.channel in self._neighbours:
+                with suppress(ProtocolError):  # `_receive` finds the same fault, and blames the sender
+                    start(mail.frame)
         return mail
 
     def _handle(self, mail: Mail) -> None:
@@ -354,6 +360,8 @@ class SeatLoop:
                 assert self._scheduler is not None
                 self._check_epoch(frame)
                 self._scheduler.answered(frame.step, decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind]))
+                if self._scheduler.is_ahead:
+                    self._take_turn(self._scheduler)
         except ProtocolError as error:
             channel.end(f"the peer sent an invalid frame: {error}")
             if channel.role != "origin":

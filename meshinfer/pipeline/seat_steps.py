@@ -8,16 +8,17 @@ depends on may lie between two steps. A step is *submitted*, and *collected* whe
 
 Step n+1 is one that has already been issued, such as another micro-batch's or the prompt's next chunk. Otherwise a seat
 with the whole model *runs ahead*: it submits the same sessions' next decode step, which the scheduler issues right after.
+A stage of a pipeline prepares that step while the others compute, and submits it first thing when its input arrives.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface import Array, SubmitAhead
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.neighbours import Neighbours
@@ -27,8 +28,8 @@ from meshinfer.pipeline.scheduling.scheduler import Scheduler
 from meshinfer.pipeline.scheduling.turns import prepare_ahead
 from meshinfer.pipeline.speculation.mtp import with_draft_tokens
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.wire.codec import encode
-from meshinfer.wire.frames import Frame, FrameKind, Tensor
+from meshinfer.wire.codec import decode, encode
+from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, Tensor
 from meshinfer.wire.records import RunnerRecord
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import DiskRestore, StepAnswer, StepControl
@@ -84,6 +85,8 @@ class SeatSteps:
         """Tokens and other records for origins, held back so that the step's reply to the first stage is sent first."""
         self._timed: StepControl | None = None
         """The step that `progress` is timing."""
+        self._latest: SeatStep | None = None
+        """The latest step, if it was a plain decode step in a pipeline of asynchronous stages."""
 
     def run(self, step: SeatStep) -> None:
         """Submit a step. Unless a GPU computes it, also collect it."""
@@ -99,6 +102,39 @@ class SeatSteps:
         """Finish the submitted step, if there is one. After `may_run_ahead`, the scheduler must act before any message."""
         self._collect(None, may_run_ahead=may_run_ahead)
 
+    def prepare_next(self) -> Callable[[Frame], None] | None:
+        """Prepare the expected decode step while other seats compute. The result is offered the very next frame.
+
+        It submits the step if that frame has its input. The frame must then be handled as usual, without any delay.
+        """
+        self._stage.build_ahead()
+        if (latest := self._latest) is None or self.submitted:
+            return None
+        if self.scheduler:
+            go_on = prepare_ahead(self.scheduler, self._stage, latest.control)
+            return go_on and partial(self._start_from_answer, latest, go_on)
+        rows = tuple((number, position + 1, 1) for number, position, _ in latest.control.rows)
+        expected = StepControl(cache=latest.control.cache, rows=rows, samples=True)
+        submit = self._stage.prepare_ahead(latest.control)
+        return submit and partial(self._start_from_step, latest, expected, encode(expected), submit)
+
+    def _start_from_answer(self, latest: SeatStep, go_on: Callable[[Array], None], frame: Frame) -> None:
+        if (frame.kind, frame.epoch, frame.step) != (FrameKind.ANSWER, self._load.epoch, latest.number):
+            return
+        tokens, rows = decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind]).tokens, latest.control.rows
+        going_on = [each for each in tokens if not each.finish and each.token_id < self._stage.vocab_size]
+        if len(tokens) == len(rows) and [each.session for each in going_on] == [number for number, _, _ in rows]:
+            go_on([each.token_id for each in tokens])
+
+    def _start_from_step(
+        self, latest: SeatStep, expected: StepControl, encoded: bytes, submit: SubmitAhead, frame: Frame
+    ) -> None:
+        header = frame.kind, frame.epoch, frame.step
+        if header == (FrameKind.STEP, self._load.epoch, latest.number + 1) and frame.control == encoded:
+            tokens, carried = self._stage.accept(expected, frame.tensors)
+            assert tokens is not None
+            submit([row[0] for row in tokens.tolist()], carried)
+
     def send_record(self, channel: Channel, record: RunnerRecord) -> bool:
         """Send a record of the sampler to an origin. Returns False if the channel has ended."""
         if self._held is None:
@@ -108,7 +144,7 @@ class SeatSteps:
 
     def drop(self) -> None:
         """Forget the submitted step, because the pipeline is broken."""
-        self.submitted = self._timed = None
+        self.submitted = self._timed = self._latest = None
 
     def _may_follow(self, earlier: StepControl, later: StepControl) -> bool:
         """Whether `later` may be submitted before `earlier` is finished: both are plain, and of one kind and size."""
@@ -137,6 +173,8 @@ class SeatSteps:
         with self._neighbours.step():
             step.results = stage.step(control, step.tokens, step.carried)
         self.submitted, stage.delays_record = step, True
+        is_plain = control.samples and not (control.has_draft_tokens or control.parts or control.wanted_drafts)
+        self._latest = step if is_plain and stage.is_asynchronous and (stage.inputs or stage.outputs) else None
 
     def _end_timing(self) -> None:
         if control := self._timed:

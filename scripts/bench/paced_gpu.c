@@ -29,7 +29,11 @@ static void sleep_until(double seconds) {
     while (clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL)) {}
 }
 
-static void synchronize(ggml_backend_t _) { sleep_until(busy_until); }
+// CUDA spins. Doing so for a whole prefill chunk would starve the other nodes on a small machine.
+static void synchronize(ggml_backend_t _) {
+    sleep_until(busy_until - 0.005);
+    while (now() < busy_until) {}
+}
 
 static void fill_with_noise(struct ggml_tensor *node) {
     for (int index = noise[0] ? 2 * NOISE : 0; index < 2 * NOISE; index++)

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
-from meshinfer.pipeline.connections.mailbox import Arrived, Mailbox, Opened
+from meshinfer.pipeline.connections.mailbox import Arrived, Mail, Mailbox, Opened
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.wire.frames import Frame, FrameKind
 from meshinfer.wire.records import ORIGIN_RECORDS, RUNNER_RECORDS, OpenSession, OriginRecord, RunnerRecord
@@ -36,8 +36,19 @@ class _Channel:
         return True
 
 
+class _LateMailbox(Mailbox):
+    """Hands out the reply to a step only to a seat that waits for it."""
+
+    def take(self, timeout_seconds: float, *, seats_only: bool = False) -> Mail | None:
+        is_hidden = not timeout_seconds and self._seats and isinstance(self._seats[0], Arrived)
+        return None if is_hidden else super().take(timeout_seconds, seats_only=seats_only)
+
+
 class SeatLoops:
     """The seats of an instance, and an origin. Sending a step runs the next stage. A subclass loads the stages."""
+
+    prepares = False
+    """Whether each seat of a pipeline is idle before its next frame, and so prepares a step."""
 
     def __init__(self, load: LoadSeat, grammars: Any = None) -> None:
         self._load, self._grammars = load, grammars
@@ -103,7 +114,7 @@ class SeatLoops:
 
     def _link(self) -> None:
         last = len(self.steppers) - 1
-        self._mailboxes = [Mailbox() for _ in self.steppers]
+        self._mailboxes = [_LateMailbox() if self.prepares else Mailbox() for _ in self.steppers]
         self._origins: list[Any] = [_Channel("origin", -1, self._hear) for _ in self.steppers]
         self._loops: list[SeatLoop] = []
         channels = [[origin] for origin in self._origins]
@@ -130,6 +141,8 @@ class SeatLoops:
                 self._mailboxes[0].put(Arrived(channel, frame))
             else:
                 with self._at(seat):
+                    if self.prepares and (start := self._loops[seat]._steps.prepare_next()):
+                        start(frame)
                     self._loops[seat]._handle(Arrived(channel, frame))
                     self._loops[seat]._steps.collect()
 

@@ -189,7 +189,7 @@ class TimedMesh(Cluster):
             outcomes: list[BlockOutcome] = []
             for each in batch.blocks if self.fetches_batches else batch.blocks[:1]:
                 size_bytes = self._block_bytes(each.part.name, each.part.layers)
-                await self._occupy(node_id, node.node_id, size_bytes, network_share)
+                await self._occupy(node_id, node.node_id, size_bytes, network_share())
                 outcomes += await fetch(node_id, replace(batch, blocks=(each,)), network_share)
             return tuple(outcomes)
 

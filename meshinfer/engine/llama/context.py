@@ -160,7 +160,7 @@ class Context:
 
     def prepare_decode(
         self, seq_ids: Sequence[int], positions: Sequence[int], images: ImageBatch | None
-    ) -> Callable[[list[int]], Array] | None:
+    ) -> Callable[[list[int], Array | None], Array] | None:
         """See `RangeContext.prepare_decode`."""
         assert self.rolled_back.isdisjoint(seq_ids), "the previous step has run these sequences"
         return self._range.prepare_decode(seq_ids, positions, images)

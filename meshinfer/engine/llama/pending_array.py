@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from meshinfer.engine.cpu_sampling import RowSampler, checked_size, sample_with
+from meshinfer.engine.cpu_sampling import BLOCK, RowSampler, checked_size, sample_with
 from meshinfer.engine.interface import Array, Sample, SampleInput
 
 Floats = NDArray[np.float32]
 Results = tuple[Sequence[Floats] | Floats, Floats | None]
 """An array or its rows, and for logits the maximum of each block of each row, if the GPU has computed those."""
+_REHEARSAL_SECONDS = 5e-4
+"""If the GPU leaves this much time, a pick is rehearsed on random logits.
+
+Submitting a step evicts NumPy's code from the processor's caches, and a cold pick takes 0.45 ms instead of 0.2.
+"""
 
 
 class PendingArray:
@@ -64,6 +71,7 @@ class LlamaSampler:
     """An `engine.interface.Sampler` that does all it can before it waits for the logits."""
 
     waits_for_device = False
+    _waited_seconds = 0.0
 
     def sample(
         self,
@@ -74,5 +82,17 @@ class LlamaSampler:
     ) -> list[Sample]:
         size = checked_size(logits.shape, inputs, vocab_size)
         samplers = [RowSampler(each, size) for each in inputs]
-        rows, maxima = logits.read() if isinstance(logits, PendingArray) else (logits, None)
+        if not isinstance(logits, PendingArray):
+            return sample_with(samplers, logits, None, go_on)
+        if self._waited_seconds > _REHEARSAL_SECONDS and not inputs[0].reads_all_logits:
+            samplers[0].pick(*_random_logits(size))
+        began = time.perf_counter()
+        rows, maxima = logits.read()
+        self._waited_seconds = time.perf_counter() - began
         return sample_with(samplers, rows, maxima, go_on)
+
+
+@cache
+def _random_logits(size: int) -> tuple[Floats, Floats]:
+    row = np.random.default_rng(0).normal(0, 2, size).astype(np.float32)
+    return row, np.maximum.reduceat(row, np.arange(0, size, BLOCK))

@@ -261,21 +261,31 @@ class RangeContext:
 
     def prepare_decode(
         self, sequences: Sequence[int], positions: Sequence[int], images: ImageBatch | None
-    ) -> Callable[[list[int]], PendingArray] | None:
-        """Prepare a whole model's next decode step, while the GPU computes the logits that decide its tokens.
+    ) -> Callable[[list[int], Floats | None], PendingArray] | None:
+        """Prepare the next decode step before its inputs are known. None if the step needs several micro-batches.
 
-        Returns a function that submits the step with these tokens, and so overwrites the logits. No other step may run
-        before it is called. None if the step needs several micro-batches.
+        Returns a function that submits the step with these tokens and hidden states, and so overwrites the logits. No
+        other step may run before it is called.
         """
-        step = self._check(sequences, positions, np.zeros((len(sequences), 1), np.int32), None, "last", images, ())
+        rows, layers = len(sequences), self._layers
+        hidden = None if layers.is_first else np.zeros((rows, 1, self._input_width), np.float32)
+        step = self._check(sequences, positions, np.zeros((rows, 1), np.int32), hidden, "last", images, ())
         if len(step.micro_batches) > 1 or not self._is_lazy:
             return None
+        if self._cut:  # its inputs may also be outputs
+            self._keep_pending()
+        self.use_window(None)
         self._fill(step, step.micro_batches[0])
+        order = step.micro_batches[0][0]
 
-        def submit(tokens: list[int]) -> PendingArray:
-            if self._layers.slice.has_mtp and isinstance(self.final_states, PendingArray):
+        def submit(tokens: list[int], hidden: Floats | None) -> PendingArray:
+            if layers.slice.has_mtp and isinstance(self.final_states, PendingArray):
                 self.final_states.keep()
-            self._batch.replace_ids([tokens[row] for row in step.micro_batches[0][0]])
+            ids = [tokens[row] for row in order]
+            if self._cut:
+                self._cut.feed(0, ids, None if hidden is None else hidden[order, 0])
+            if layers.slice.has_vocabulary:
+                self._batch.replace_ids(ids)
             return self._submit_lazily(step)
 
         return submit

@@ -30,7 +30,7 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
+from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, SubmitAhead
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.caches.block_codec import BlockCodec
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable, StateSnapshot
@@ -102,7 +102,7 @@ class LlamaStage(PipelineStage):
         # With layers or experts on the CPU, `llama_decode` returns only when the step is almost finished.
         self.is_asynchronous = self.queues_chunks = seat.offload.uses_only_gpus(seat.layers)
         self._ahead: tuple[list[tuple[int, int, int]], Array] | None = None
-        """The rows and the logits of the decode step that `prepare_ahead` has submitted."""
+        """The rows and the results of the decode step that `prepare_ahead` has submitted."""
         self.set_vision(load)
         self.set_rollback(load)
         self._widths: deque[int] = deque(maxlen=_WIDTH_STEPS)
@@ -246,25 +246,25 @@ class LlamaStage(PipelineStage):
     def wait(self) -> None:
         self._table.context.wait()
 
-    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
+    def prepare_ahead(self, control: StepControl) -> SubmitAhead | None:
         sessions = [number for number, _, _ in control.rows]
         caches = [self._running[number] for number in sessions]
         if (run := self._table.prepare_decode(caches, self._images(sessions))) is None:
             return None
         rows = [(number, position + 1, 1) for number, position, _ in control.rows]
 
-        def submit(tokens: list[int]) -> None:
-            self._ahead = rows, run(tokens)
+        def submit(tokens: list[int], carried: Sequence[Array] = ()) -> None:
+            self._ahead = rows, run(tokens, carried[0] if carried else None)
 
         return submit
 
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
         if self._ahead:
-            (rows, logits), self._ahead = self._ahead, None
+            (rows, results), self._ahead = self._ahead, None
             if list(control.rows) != rows:
                 raise ProtocolError(f"rows {control.rows}", expected=f"{rows}, which were submitted ahead")
             self._feed_head(control, slice(None))
-            return logits
+            return (results,) if self.outputs else results
         accepted, self._accepted = self._accepted, None
         repeated = accepted.tokens.shape[1] if accepted else 0
         caches = [self._cache_of(number, position - repeated) for number, position, _ in control.rows]

@@ -140,6 +140,8 @@ class FakeFabric:
         """If set, returns the KV cache sizes that a stage with the given layers reports, in place of the exact engine's."""
         self.recurrent_models: set[str] = set()
         """Ids of the models whose caches cannot be truncated."""
+        self.overlaps_steps: Callable[[NodeId], bool] = lambda _node: False
+        """Whether a node's runners submit steps ahead, as they do on a GPU."""
         self.sampler: Sampler | None = None
         """Chooses the tokens instead of the exact engine."""
         self.block_stores: dict[NodeId, BlockStore] = {}
@@ -474,6 +476,7 @@ class FakeRunner:
             load, lambda control, tokens: self._compute(load, control, tokens), is_recurrent=is_recurrent
         )
         self._stage.sampler = self._fabric.sampler or self._stage.sampler
+        self._stage.is_asynchronous = self._fabric.overlaps_steps(self.node_id) and not self._stage.is_rank
         if self._fabric.cache_sizes:
             seat = load.placement.seats[load.seat_index]
             self._stage.cache_sizes = self._fabric.cache_sizes(range(seat.start, seat.end))

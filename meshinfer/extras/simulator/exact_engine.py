@@ -22,7 +22,16 @@ import numpy as np
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import Activations, Array, CacheSize, LayerPrefill, MemoryReading, Sample, SampleInput
+from meshinfer.engine.interface import (
+    Activations,
+    Array,
+    CacheSize,
+    LayerPrefill,
+    MemoryReading,
+    Sample,
+    SampleInput,
+    SubmitAhead,
+)
 from meshinfer.extras.simulator.exact_answers import exact_token
 from meshinfer.extras.simulator.exact_images import ExactEncoder, with_features
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
@@ -253,8 +262,8 @@ class ExactStage(PipelineStage):
         self.can_speculate, self.is_truncatable, self.leads = True, not is_recurrent, seat.rank == 0
         self.spend_on_layers: Callable[[range, int, int], None] = lambda _layers, _position, _tokens: None
         """Called for each chunk of `prefill_layers`, so that a simulation can let time pass."""
-        self._ahead: list[tuple[int, int, int]] = []
-        """The rows of the decode step that has run ahead."""
+        self._ahead: tuple[Sequence[tuple[int, int, int]], list[int], Any] | None = None
+        """The rows, tokens and results of the decode step that has run ahead."""
         self._verified: StepControl | None = None
         """The latest speculative step; None once its recurrent state can no longer be rolled back."""
         super().__init__(
@@ -275,22 +284,20 @@ class ExactStage(PipelineStage):
     def warm_up(self, tokens: int) -> None:
         del tokens
 
-    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None]:
-        def submit(tokens: list[int]) -> None:
-            for (number, position, _), token in zip(control.rows, tokens, strict=True):
-                self._caches[number].append([token])
-                self._ahead.append((number, position + 1, 1))
+    def prepare_ahead(self, control: StepControl) -> SubmitAhead:
+        rows = tuple((number, position + 1, 1) for number, position, _ in control.rows)
+
+        def submit(tokens: list[int], carried: Sequence[Array] = ()) -> None:
+            step = StepControl(cache=control.cache, rows=rows, samples=True)
+            self._ahead = rows, tokens, self.forward(step, self.token_array([[each] for each in tokens]), carried)
 
         return submit
 
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
         if self._ahead:
-            ahead, self._ahead = self._ahead, []
-            texts = [list(self._caches[number].tokens) for number, _, _ in ahead]
-            assert (ahead, [each[-1:] for each in texts]) == (list(control.rows), tokens.tolist()), (
-                "another step ran ahead"
-            )
-            return texts
+            (*ahead, results), self._ahead = self._ahead, None
+            assert ahead == [control.rows, tokens.ravel().tolist()], "another step ran ahead"
+            return results
         size = tokens.size
         if control.has_draft_tokens and not self.is_truncatable:
             self._verified = control

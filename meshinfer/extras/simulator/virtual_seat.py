@@ -178,7 +178,8 @@ class TimedStage(ExactStage):
         self._spend(StepControl(), tokens)
 
     def forward(self, control: StepControl, tokens: Array, carried: Sequence[Array]) -> Any:
-        self._spend(control, 0 if control.samples else tokens.size)
+        if not self._ahead:
+            self._spend(control, 0 if control.samples else tokens.size)
         return super().forward(control, tokens, carried)
 
     def open_channel(self, kind: ChannelKind, rank: int, others: Sequence[Channel], *_: Any, **_named: Any) -> _Ring:

@@ -20,6 +20,7 @@ from meshinfer.engine.interface import find_engine
 from meshinfer.engine.llama.library import lc
 from meshinfer.pipeline.caching import rolling_snapshots
 from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
@@ -46,6 +47,8 @@ def gpu(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 class Instance(SeatLoops):
+    prepares = True
+
     def __init__(
         self,
         directory: Path,
@@ -128,6 +131,22 @@ def test_tokens_are_sent_while_the_next_step_runs(
     events, step = events_of(instance, monkeypatch), ["wait", "submit", *["token"] * (sessions // micro_batches)]
     instance.work(lambda: len(events) >= 8 * len(step))
     assert events == 8 * step
+    instance.work()
+    assert [instance.tokens(record) for record in records] == answers
+
+
+@pytest.mark.parametrize("sessions", [1, 3])
+def test_a_stage_submits_its_step_before_it_does_anything_else(
+    model: Model, sessions: int, monkeypatch: pytest.MonkeyPatch
+):
+    records = [request(n, 5 * n, 16 + n, stores_cache=False) for n in range(1, sessions + 1)]
+    answers, instance = model.answers(*records), model.instance((2,))
+    instance.open(*records)
+    instance.work(lambda: all(len(instance.tokens(record)) >= 4 for record in records))
+    events, step = events_of(instance, monkeypatch), PipelineStage.step
+    monkeypatch.setattr(PipelineStage, "step", lambda *given: events.append("step") or step(*given))
+    instance.work(lambda: events.count("step") >= 12)
+    assert [each for each in events if each in ("submit", "step")][:24] == ["submit", "step"] * 12
     instance.work()
     assert [instance.tokens(record) for record in records] == answers
 

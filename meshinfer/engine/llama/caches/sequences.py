@@ -134,15 +134,15 @@ class SequenceTable:
 
     def prepare_decode(
         self, caches: Sequence[KvSequence], images: ImageBatch | None
-    ) -> Callable[[list[int]], Array] | None:
+    ) -> Callable[[list[int], Array | None], Array] | None:
         """Prepare the next decode step of caches that have just run, as `RangeContext.prepare_decode` does."""
         self.prepare(caches, len(caches))
         seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
         if (submit := self.context.prepare_decode(seq_ids, [cache.length for cache in caches], images)) is None:
             return None
 
-        def run(tokens: list[int]) -> Array:
-            results = submit(tokens)
+        def run(tokens: list[int], hidden: Array | None) -> Array:
+            results = submit(tokens, hidden)
             for cache in caches:
                 cache.length += 1
             return results
