@@ -37,6 +37,7 @@ _NOISE_TOKENS = 8
 """Noise is drawn for this many tokens at once, because NumPy's calls cost more than their arithmetic."""
 _NEGLIGIBLE_WEIGHT = 1e-12
 """Tokens this much less likely than the likeliest are left out. Together they weigh less than a float32's rounding."""
+_COUNTED_BLOCKS = 16
 _MASK_VALUES = np.array([-np.inf, 0], np.float32)
 _THREEFRY_ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
 _THREEFRY_PARITY = 0x1BD11BDA
@@ -76,6 +77,20 @@ def sample_with(
     if go_on and not any(token in each.given.stop_token_ids for each, token in zip(samplers, picks, strict=True)):
         go_on(picks)
     return [each.with_logprobs(token) for each, token in zip(samplers, picks, strict=True)]
+
+
+def draft_sample(row: Row, given: SampleInput) -> Sample:
+    """Sample a draft token, with an estimate of its log-probability. Raises as `sample_rows` does.
+
+    The exact value takes a millisecond for 248,000 logits. Of each unlikely block, only the maximum is counted.
+    """
+    maxima = _block_maxima(row)
+    if (token := RowSampler(given, len(row)).pick(row, maxima)) < 0:
+        raise not_numbers([0])
+    highest, blocks = maxima.max(), _best_blocks(maxima, _COUNTED_BLOCKS)
+    maxima[blocks] = -np.inf
+    total = np.exp(np.append(_logits_of(row, blocks, ()), maxima) - highest).sum()
+    return Sample(token, max(float(row[token] - highest) - math.log(total), LOWEST_LOGPROB))
 
 
 def check_ids(ids: Iterable[int], vocab_size: int, what: str) -> None:

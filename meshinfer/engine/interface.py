@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import pkgutil
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from meshinfer.base.errors import BadInput
@@ -292,6 +292,11 @@ class EngineStage(Protocol):
     """Whether `forward` only submits a step to a GPU. Reading its results, or `wait`, then collects the step."""
     queues_chunks: bool = False
     """Whether a prefill chunk may be submitted before the previous one is collected and its blocks are exported."""
+    parallel_drafts: int = 0
+    """How many of an MTP head's draft tokens every stage of the instance can verify for each of several sessions.
+
+    Such steps may have several rows, and several of them may await their rollback.
+    """
     is_rank: bool = False
     """Whether this stage is one rank of a tensor group."""
     leads: bool = True
@@ -677,19 +682,67 @@ class Drafter(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class DraftRequest:
+    """What an MTP head needs to draft for one session. It refers to the text, because a copy takes 0.3 ms at 100,000 tokens."""
+
+    session: int
+    text: Sequence[int]
+    accepted: int
+    """How many tokens of `text` precede `token`. The rest are rejected draft tokens."""
+    token: int
+    """The token that was sampled in the latest step."""
+    most: int
+    sampling: Sampling
+    prompt_tokens: int
+    stops: Collection[int]
+
+    def tokens(self, start: int = 0) -> list[int]:
+        return [*self.text[start : self.accepted], self.token]
+
+    def input_after(self, drafted: Sequence[int]) -> SampleInput:
+        """It has the target model's seed and token index, which raises the acceptance rate."""
+        seen = [*self.tokens(), *drafted] if needs_history(self.sampling) else ()
+        return SampleInput(
+            self.sampling, self.accepted + 1 + len(drafted) - self.prompt_tokens, seen, self.prompt_tokens
+        )
+
+
 class MtpHead(Protocol):
-    """A model's multi-token prediction head, which drafts for one session from the last stage's hidden states."""
+    """A model's multi-token prediction head, which drafts from the last stage's hidden states."""
 
     def forget(self) -> None:
         """Drop the head's hidden states and KV cache, after an error."""
         ...
 
-    def follow(self, tokens: Sequence[int]) -> None:
-        """Feed the MTP head the hidden states of the latest step that had `feeds_head` set.
+    def follow(self, tokens: Sequence[int], session: int = 0) -> None:
+        """Feed the MTP head a session's hidden states of the latest step that had `feeds_head` set.
 
         `tokens` is the session's whole sequence, which ends with that step's tokens.
         """
         ...
+
+    def draft(self, requests: Sequence[DraftRequest]) -> list[list[Sample]]:
+        """Propose draft tokens for sessions of the latest step, each with the head's log-probability."""
+        ...
+
+
+class SerialHead(MtpHead):
+    """A head that drafts for one session at a time."""
+
+    def draft(self, requests: Sequence[DraftRequest]) -> list[list[Sample]]:
+        return [self._draft_one(each) for each in requests]
+
+    def _draft_one(self, request: DraftRequest) -> list[Sample]:
+        sampling, first, samples = replace(request.sampling, top_logprobs=0), request.prompt_tokens, list[Sample]()
+        self.propose(
+            request.tokens(),
+            request.most,
+            lambda known: SampleInput(sampling, len(known) - first, known, first),
+            request.stops,
+            lambda sample: samples.append(sample) is None,
+        )
+        return samples
 
     def propose(
         self,
@@ -703,4 +756,4 @@ class MtpHead(Protocol):
 
         `tokens` must end with the token sampled in the step that `follow` processed most recently.
         """
-        ...
+        raise NotImplementedError

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
 
 import numpy as np
 from numpy.typing import NDArray
@@ -195,7 +197,10 @@ class LastStage:
         if not control.samples:
             return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
         if control.has_draft_tokens:
-            return StepAnswer(tuple(self._verify(rows[0], token_ids[0], logits, check_logits)))
+            stride = len(logits) // len(rows)  # an engine may pad the rows
+            own = (logits[at * stride : at * stride + len(ids)] for at, ids in enumerate(token_ids))
+            verified = map(partial(self._verify, check_logits=check_logits), rows, token_ids, own, strict=True)
+            return StepAnswer(tuple(chain.from_iterable(verified)))
         ends = control.parts or any(row.is_at_limit or row.failure for row in rows)
         go_on = prepare_next() if prepare_next and not ends else None
         samples = self._sample(rows, logits, go_on)

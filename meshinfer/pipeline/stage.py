@@ -547,8 +547,9 @@ class PipelineStage(EngineStage):
                 f"a step of {rows} × {length} tokens for {len(control.rows)} sessions",
                 expected=f"at most {self.max_rows} rows and {most} tokens",
             )
-        has_drafts = control.samples and length > 1
-        if any(count > length for _, _, count in control.rows) or (has_drafts and (rows > 1 or not self.can_speculate)):
+        counts = {count for _, _, count in control.rows}
+        may_draft = self.can_speculate and (rows == 1 or (counts == {length} and length <= 1 + self.parallel_drafts))
+        if max(counts) > length or (control.samples and length > 1 and not may_draft):
             raise ProtocolError(f"rows {control.rows} in a step of {length} tokens, sampling: {control.samples}")
         alone = control.recalls or control.parts
         if alone and (control.recalls * control.samples or [count for _, _, count in control.rows] != [length]):

@@ -23,6 +23,10 @@ Count = Annotated[int, between(0, 2**53)]
 MAX_MTP_SPANS = 1024
 TYPICAL_IMAGE_SIZE = 1280, 800
 """Width and height of a typical screenshot, used to estimate a vision encoder's time and token count."""
+MTP_SESSIONS = 4
+"""How many sessions an MTP head drafts for at once. With more, a GPU's step has no spare arithmetic for draft tokens."""
+MTP_SHARED_WINDOW_TOKENS = 512
+"""The context of an MTP head for each session but the first."""
 MTP_WINDOW_TOKENS = 2048
 """Maximum context of an MTP head. When this window slides, at least half of its tokens are retained.
 

@@ -33,7 +33,9 @@ class BlockCipher:
     def encrypt(self, layer: int, payload: Payload) -> memoryview:
         encrypted = np.empty(_NONCE_BYTES + len(payload) + _TAG_BYTES, np.uint8).data
         encrypted[:_NONCE_BYTES] = nonce = os.urandom(_NONCE_BYTES)
-        self._aes.encrypt_into(nonce, payload, payload_label(self._kind, self._name, layer), encrypted[_NONCE_BYTES:])
+        self._aes.encrypt_into(
+            nonce, memoryview(payload), payload_label(self._kind, self._name, layer), encrypted[_NONCE_BYTES:]
+        )
         return encrypted
 
     def decrypt(self, layer: int, encrypted: bytes) -> memoryview | None:

@@ -53,7 +53,7 @@ class CacheOperation:
     extend: append the rows of `sources[0]`.
     filter: keep only `rows`, in this order.
     cut: truncate the cache of one sequence to `rows[0]` tokens; it must hold at least that many.
-    trim: drop the last `rows[n]` tokens of row n, which are rejected draft tokens.
+    trim: drop the last `rows[0]` tokens of `session`, which are rejected draft tokens.
     free: delete the cache.
     """
 
@@ -61,6 +61,7 @@ class CacheOperation:
     cache: CacheNumber
     sources: Annotated[tuple[CacheNumber, ...], sized(0, MAX_ROWS)] = ()
     rows: Rows = ()
+    session: SessionNumber | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +169,7 @@ class StepControl:
     samples: bool = False
     """Whether to sample a token for each row. If False, the step is a prefill chunk that only fills the KV caches.
 
-    A sampling step with a single row may also carry draft tokens, for speculative decoding.
+    A sampling step may also carry draft tokens, for speculative decoding. All its rows then have equally many.
     """
     started: Annotated[tuple[SessionStart, ...], sized(0, MAX_STARTED)] = ()
     ended: Annotated[tuple[SessionNumber, ...], sized(0, MAX_ROWS)] = ()
@@ -188,9 +189,9 @@ class StepControl:
     Only a stage that computes receives activations. Empty for a normal step, in which all stages compute.
     """
     feeds_head: bool = False
-    """Whether the last stage passes this step's hidden states to the MTP head. The step then has only one session."""
+    """Whether the last stage passes this step's hidden states to the MTP head. The step then has no padding."""
     wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
-    """Number of draft tokens that the MTP head should propose for the session's next step."""
+    """Number of draft tokens that the MTP head should propose for each session's next step."""
     looks_on_disk: bool = False
     """Whether a prefix cache lookup also checks the disk and reports `Kept.stored`."""
     restore: DiskRestore | None = None
@@ -210,7 +211,7 @@ class StepControl:
 
     @property
     def needs_all_logits(self) -> bool:
-        """Whether the last stage computes logits for every token of the step's only row."""
+        """Whether the last stage computes logits for every token of the step."""
         return self.has_draft_tokens or bool(self.scored_ids)
 
     @property
@@ -237,19 +238,28 @@ class SampledToken:
 
 
 @dataclass(frozen=True, slots=True)
+class HeadDraft:
+    """The draft tokens that the MTP head proposes to follow a session's latest token, with its probability for each."""
+
+    session: SessionNumber
+    tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_DRAFTS)]
+    confidences: Annotated[tuple[Annotated[float, finite(0)], ...], sized(0, MAX_DRAFTS)]
+
+
+@dataclass(frozen=True, slots=True)
 class StepAnswer:
     """The control part of an `ANSWER` frame, which the last stage sends when a step has passed all stages."""
 
     tokens: Annotated[tuple[SampledToken, ...], sized(0, MAX_ROWS)] = ()
     """The sampled tokens in the order of the step's rows; empty if the step did not sample.
 
-    After a speculative step: the accepted draft tokens, followed by one newly sampled token.
+    After a speculative step, each row has its accepted draft tokens, followed by one newly sampled token.
     """
     kept: Annotated[tuple[Kept, ...], sized(0, MAX_STAGES)] = ()
     """How much of the session each stage has cached, in reply to a prefix cache lookup or a `DiskRestore`."""
-    draft_tokens: Annotated[tuple[TokenId, ...], sized(0, MAX_DRAFTS)] = ()
-    """The draft tokens that the MTP head proposes to follow `tokens`."""
+    drafts: Annotated[tuple[HeadDraft, ...], sized(0, MAX_ROWS)] = ()
     draft_seconds: Annotated[float, finite(0)] = 0.0
-    """Time that the MTP head took to propose `draft_tokens`."""
-    draft_confidences: Annotated[tuple[Annotated[float, finite(0)], ...], sized(0, MAX_DRAFTS)] = ()
-    """The MTP head's probability for each of `draft_tokens`."""
+    """Time that the MTP head took to propose `drafts`."""
+
+    def tokens_of(self, session: int) -> list[int]:
+        return [each.token_id for each in self.tokens if each.session == session]

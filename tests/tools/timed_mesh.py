@@ -185,7 +185,9 @@ class TimedMesh(Cluster):
         exchange = node.services.cache_sync.exchange
         fetch, list_blocks = exchange.fetch, exchange.list_blocks
 
-        async def timed_fetch(node_id: NodeId, batch: Batch, network_share: float) -> tuple[BlockOutcome, ...]:
+        async def timed_fetch(
+            node_id: NodeId, batch: Batch, network_share: Callable[[], float]
+        ) -> tuple[BlockOutcome, ...]:
             outcomes: list[BlockOutcome] = []
             for each in batch.blocks if self.fetches_batches else batch.blocks[:1]:
                 size_bytes = self._block_bytes(each.part.name, each.part.layers)

@@ -30,6 +30,7 @@ from meshinfer.engine.llama.machine.threads import DecodeThreads
 from meshinfer.engine.llama.machine.tuning import thread_counts
 from meshinfer.engine.llama.range_context import ImageBatch, Logits, RangeContext
 from meshinfer.planning.capacity.llama_memory import llama_kv_format
+from meshinfer.planning.model_card import MTP_SESSIONS
 from meshinfer.system.hardware.cpu import waited_seconds
 from meshinfer.system.native.c_runtime import set_variables
 from meshinfer.topology.kv_format import KvFormat
@@ -103,7 +104,7 @@ class ContextSize:
     rollback_tokens: int = 0
     """For how many of a short step's last tokens the recurrent states are kept, so that `Context.remove` can drop them.
 
-    The pool gets as many further cells, for padding.
+    The pool gets further cells for the padding of such steps.
     """
 
 
@@ -300,7 +301,10 @@ def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:
 
 def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
     parameters = lc.llama_context_default_params()
-    parameters.n_ctx, parameters.n_seq_max = size.cells + size.rollback_tokens, size.sequences + size.has_spare_id
+    parameters.n_ctx, parameters.n_seq_max = (
+        size.cells + MTP_SESSIONS * size.rollback_tokens,
+        size.sequences + size.has_spare_id,
+    )
     parameters.n_rs_seq = size.rollback_tokens
     parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, parameters.n_seq_max)
     parameters.n_outputs_max = max(size.logit_rows, parameters.n_seq_max)

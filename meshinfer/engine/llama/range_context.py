@@ -72,6 +72,12 @@ class _Step:
     """How many of each row's last tokens have a result."""
     micro_batches: list[_MicroBatch]
 
+    @property
+    def places(self) -> list[int]:
+        """Each row's place in the only micro-batch."""
+        chosen = self.micro_batches[0][0]
+        return sorted(range(len(chosen)), key=chosen.__getitem__)
+
     def ends(self, micro_batch: _MicroBatch) -> dict[int, int]:
         """The end of each row's tokens in a micro-batch. Rows that have only padding there are left out."""
         chosen, begin, end, _ = micro_batch
@@ -107,9 +113,9 @@ class RangeContext:
         self._pending: list[weakref.ref[PendingArray]] = []
         """The results of that batch."""
         self.final_states: Floats | PendingArray | None = None
-        """Final hidden state of each token of the latest `run`, for the MTP head.
+        """The latest `run`'s final hidden states for the MTP head, as (rows, length, width).
 
-        None without a head, or if the run had several rows.
+        None without a head, or if the run had several rows and was not queued on a GPU as one batch.
         """
         # The next stage needs every token's hidden state, but llama.cpp drops tokens without logits before the last
         # MLP. A slice with a stub vocabulary therefore requests logits for all tokens, which is cheap. Other slices
@@ -256,7 +262,7 @@ class RangeContext:
             self._read(step, micro_batch, result)
             if self._layers.slice.has_mtp and len(sequences) == 1:
                 states.append(self._read_final_states(self._batch.size))
-        self.final_states = np.concatenate(states) if states else None
+        self.final_states = np.concatenate(states)[None] if states else None
         return result.reshape(-1, self._vocab_size) if self._layers.is_last else result
 
     def prepare_decode(
@@ -349,8 +355,11 @@ class RangeContext:
         shape = (rows * step.kept, self._vocab_size) if layers.is_last else (rows, step.kept, self._result_width)
         results = PendingArray(shape, partial(self._fetch, step), is_view=layers.is_last)
         self._pending, self.final_states = [weakref.ref(results)] if step.kept else [], None
-        if layers.slice.has_mtp and rows == 1:
-            self.final_states = PendingArray((size, layers.final_width), lambda: (self._read_final_states(size), None))
+        if layers.slice.has_mtp and not step.counts:
+            shape, places = (rows, size // rows, layers.final_width), step.places
+            self.final_states = PendingArray(
+                shape, lambda: (self._read_final_states(size).reshape(shape)[places], None)
+            )
             self._pending.append(weakref.ref(self.final_states))
         return results
 
@@ -365,7 +374,7 @@ class RangeContext:
         if not (self._maxima and step.kept):
             self._read(step, step.micro_batches[0], result := self._new_result(step))
             return result.reshape(-1, self._vocab_size) if self._layers.is_last else result, None
-        places = np.argsort(step.micro_batches[0][0]).tolist()
+        places = step.places
         order = [place * step.kept + token for place in places for token in range(step.kept)]
         self.wait()
         logits, maxima = self._logits(len(order)), self._maxima.read(len(order))

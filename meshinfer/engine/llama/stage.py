@@ -48,10 +48,12 @@ from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.capacity.llama_memory import llama_host_bytes
+from meshinfer.planning.model_card import MTP_SESSIONS
 from meshinfer.prefix_cache.blocks import KvBlock, Pieces
 from meshinfer.system.hardware.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat
+from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
@@ -67,6 +69,8 @@ _MOST_REPEATED = 4
 More tokens get a separate step. Merged tokens must be recomputed again after each further rejection, and on a CPU four
 tokens take about as long as a separate step.
 """
+_PARALLEL_DRAFTS = (1 + MOST_GUESSED) // MTP_SESSIONS - 1
+"""With this many draft tokens for each session, a step still fits the rows of logits."""
 _WIDTH_STEPS = 64
 """A speculative step is padded to the longest of this many latest ones. Lowering it builds more graphs."""
 
@@ -81,8 +85,6 @@ class _Verification:
     tokens: Array
     """The tokens that have run since the snapshot was taken or the cache was pinned."""
     hidden: Array | None
-    keeps_states: bool = False
-    """Whether llama.cpp keeps a recurrent state for each token, so that nothing is saved or pinned."""
 
     def without(self, count: int) -> _Verification:
         hidden = None if self.hidden is None else self.hidden[:, :-count]
@@ -108,6 +110,8 @@ class LlamaStage(PipelineStage):
         self._widths: deque[int] = deque(maxlen=_WIDTH_STEPS)
         self._running: dict[int, KvSequence] = {}
         self._verification: _Verification | None = None
+        self._drafts: dict[int, int] = {}
+        """The number of draft tokens in each session's latest step, if llama.cpp has kept their recurrent states."""
         self._accepted: _Verification | None = None
         """Accepted tokens that a rollback removed from the session's cache. The next `forward` recomputes them."""
         self._peak_bytes = 0
@@ -121,6 +125,7 @@ class LlamaStage(PipelineStage):
         context = Context(layers, self._size(rows, context_tokens), is_lazy=True)
         self._table = SequenceTable(context, self._sessions.make_room_beside_pool, self._sessions.forget)
         self._measure_cache()
+        self._count_parallel_drafts()
 
     # --- memory ---------------------------------------------------------------------------------
 
@@ -171,6 +176,14 @@ class LlamaStage(PipelineStage):
         placement, seat, traits = load.placement, load.placement.seats[load.seat_index], self._traits
         is_suited = traits.has_state and traits.shares_pool and not (traits.window_tokens or placement.extra_slots)
         self._rollback_tokens = placement.rollback_tokens * (is_suited and seat.offload.uses_only_gpus(seat.layers))
+        self._is_all_on_gpus = all(
+            placement.engine_of(each) == LLAMA_ENGINE and each.offload.uses_only_gpus(each.layers)
+            for each in placement.seats
+        )
+
+    def _count_parallel_drafts(self) -> None:
+        most = _PARALLEL_DRAFTS if self._traits.is_truncatable else self._table.context.rollback_tokens
+        self.parallel_drafts = min(most, _PARALLEL_DRAFTS) * (self._is_all_on_gpus and self.can_batch)
 
     def set_kv_format(self, kv_format: KvFormat) -> None:
         """Set the KV format for the next `resize`. A change drops the prefix cache, which cannot be converted."""
@@ -183,11 +196,13 @@ class LlamaStage(PipelineStage):
             self.draft.resize(self._draft_tokens or context_tokens, self._kv_format)
         before, size = self._table.context.size, self._size(max_rows, context_tokens)
         if size == before:
+            self._count_parallel_drafts()
             return
         self.sessions.evict_to_fit()
         growth_bytes = max(0, self._bytes_at(size.cells) - self._bytes_at(before.cells))
         make = partial(Context, self._layers, size, is_lazy=True)
         self._table.replace_context(make, (available_bytes() - growth_bytes) // 2)
+        self._count_parallel_drafts()
         for kept in self.sessions.entries:
             if not self._table.fits(kept.caches):
                 self.sessions.forget(kept.caches)
@@ -273,17 +288,18 @@ class LlamaStage(PipelineStage):
         hidden = carried[0] if carried else None
         if self._verification and self._verification.control.cache == control.cache:
             self._confirm()
+        self._confirm_drafts([number for number, _, _ in control.rows])
         if any(count != tokens.shape[1] for _, _, count in control.rows):
             return self._run_padded(control, caches, tokens, hidden)
         if accepted:
             tokens = np.concatenate((accepted.tokens, tokens), axis=1)
             hidden = None if accepted.hidden is None or hidden is None else np.concatenate((accepted.hidden, hidden), 1)
         context, count, images = self._table.context, tokens.shape[1], self._images(row[0] for row in control.rows)
-        if control.has_draft_tokens and count <= 1 + context.rollback_tokens and len(self._running) == 1:
-            self._confirm()
+        is_alone, is_parallel = len(self._running) == 1, control.feeds_head and self.parallel_drafts
+        if control.has_draft_tokens and count <= 1 + context.rollback_tokens and (is_alone or is_parallel):
             self._widths.append(count)
-            results = self._table.verify(caches[0], tokens, hidden, max(self._widths), images)
-            self._verification = _Verification(control, None, tokens, None, keeps_states=True)
+            results = self._table.verify(caches, tokens, hidden, max(self._widths), images)
+            self._drafts |= {number: length - 1 for number, _, length in control.rows}
         else:
             if control.has_draft_tokens:
                 self._begin_verification(_Verification(control, accepted.before if accepted else None, tokens, hidden))
@@ -293,12 +309,15 @@ class LlamaStage(PipelineStage):
         self._feed_head(control, own)
         if self.outputs:
             return (results[:, own],)
-        return results[own] if control.has_draft_tokens else results if control.needs_logits else None
+        if control.has_draft_tokens and len(caches) == 1:
+            return results[own]
+        return results if control.needs_logits else None
 
     def _feed_head(self, control: StepControl, tokens: slice) -> None:
         context = self._table.context
         if control.feeds_head and isinstance(self.mtp, LlamaMtpHead) and context.final_states is not None:
-            self.mtp.take(context.final_states[tokens], context.thread_count)
+            sessions = [number for number, _, _ in control.rows]
+            self.mtp.take(sessions, context.final_states[:, tokens], self._running.keys(), context.thread_count)
 
     def _run_padded(
         self, control: StepControl, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None
@@ -349,8 +368,11 @@ class LlamaStage(PipelineStage):
             raise ProtocolError(f"{step.tokens.shape[1] - 1} draft tokens", expected=f"at most {MOST_GUESSED}")
         if self.is_truncatable:
             return
+        (session, _, _), *others = step.control.rows
+        if others:
+            raise ProtocolError(f"draft tokens in the rows {step.control.rows}", expected="them in one row")
         self._confirm()
-        cache = self._running[step.control.rows[0][0]]
+        cache = self._running[session]
         self._table.prepare([cache], 0)
         if self._traits.shares_pool and cache.seq_id not in self._table.context.rolled_back:
             self._table.pin_window(cache)
@@ -365,6 +387,18 @@ class LlamaStage(PipelineStage):
         self._verification = None
         self._table.pin_window(None)
 
+    def _confirm_drafts(self, sessions: Iterable[int]) -> None:
+        self._table.confirm([self._running[number] for number in sessions if self._drafts.pop(number, 0)])
+
+    def _drop_drafts(self, session: int, count: int, lengths: dict[int, int]) -> None:
+        """Drop the last `count` tokens of a step whose recurrent states llama.cpp has kept."""
+        if not 0 < count <= self._drafts[session]:
+            raise ProtocolError(f"a rollback of {count} tokens", expected=f"1 to {self._drafts[session]}")
+        self._table.go_back(cache := self._running[session], cache.length - count)
+        self._confirm_drafts([session])
+        if session in lengths:
+            lengths[session] -= count
+
     def _roll_back(self, count: int, lengths: dict[int, int], following: StepControl | None = None) -> None:
         """Drop the last `count` tokens of the latest speculative step. `following` is the step that runs next."""
         step = self._verification
@@ -375,7 +409,7 @@ class LlamaStage(PipelineStage):
         cache, end, accepted = self._running[session], position + length - count, step.without(count)
         if step.before:
             step.before.restore(cache)
-        elif self._traits.has_state and not step.keeps_states:
+        elif self._traits.has_state:
             self._table.restore_pinned()
         else:
             self._table.go_back(cache, end)
@@ -418,7 +452,9 @@ class LlamaStage(PipelineStage):
         for operation in () if self.is_truncatable else control.operations:
             step = self._verification
             is_affected = step is not None and step.control.cache in (operation.cache, *operation.sources)
-            if operation.kind == "trim":
+            if operation.kind == "trim" and operation.session and operation.session in self._drafts and operation.rows:
+                self._drop_drafts(operation.session, operation.rows[0], lengths)
+            elif operation.kind == "trim":
                 if not is_affected or len(operation.rows) != 1:
                     raise ProtocolError("a rollback", expected="it directly after a speculative step of one session")
                 self._roll_back(operation.rows[0], lengths, control)
@@ -429,18 +465,21 @@ class LlamaStage(PipelineStage):
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, KvSequence]:
         lengths = dict(lengths)
         step = self._verification
-        if step and lengths and (self._table.verified or not step.keeps_states):
+        if step and lengths:
             self._roll_back(step.control.rows[0][2] - 1, lengths)
+        for session, count in list(self._drafts.items()) if lengths else ():
+            if self._running[session] in self._table.verified:
+                self._drop_drafts(session, count, lengths)
         self._confirm()
         self._accepted = self._ahead = None
         return self._detach(lengths, list(self._running))
 
     def _detach(self, kept_lengths: Mapping[int, int], sessions: Sequence[int]) -> dict[int, KvSequence]:
         kept: dict[int, KvSequence] = {}
+        self._confirm_drafts(sessions)
         for number in sessions:
             if (cache := self._running.pop(number, None)) is not None:
                 cache.is_attached = False
-                self._table.drop_padding(cache)
                 if kept_lengths.get(number) == cache.length > 0:
                     kept[number] = cache
                 else:

@@ -142,6 +142,8 @@ class FakeFabric:
         """Ids of the models whose caches cannot be truncated."""
         self.overlaps_steps: Callable[[NodeId], bool] = lambda _node: False
         """Whether a node's runners submit steps ahead, as they do on a GPU."""
+        self.parallel_drafts = 0
+        """See `EngineStage.parallel_drafts`."""
         self.sampler: Sampler | None = None
         """Chooses the tokens instead of the exact engine."""
         self.block_stores: dict[NodeId, BlockStore] = {}
@@ -477,6 +479,7 @@ class FakeRunner:
         )
         self._stage.sampler = self._fabric.sampler or self._stage.sampler
         self._stage.is_asynchronous = self._fabric.overlaps_steps(self.node_id) and not self._stage.is_rank
+        self._stage.parallel_drafts = self._fabric.parallel_drafts * (load.placement.strategy == "pipeline")
         if self._fabric.cache_sizes:
             seat = load.placement.seats[load.seat_index]
             self._stage.cache_sizes = self._fabric.cache_sizes(range(seat.start, seat.end))

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from types import MappingProxyType
 from typing import Any
 
 import numpy as np
@@ -26,10 +27,12 @@ from meshinfer.engine.interface import (
     Activations,
     Array,
     CacheSize,
+    DraftRequest,
     LayerPrefill,
     MemoryReading,
     Sample,
     SampleInput,
+    SerialHead,
     SubmitAhead,
 )
 from meshinfer.extras.simulator.exact_answers import exact_token
@@ -222,11 +225,20 @@ class _Drafter:
         return sequence[len(tokens) :]
 
 
-class _Head(_Drafter):
+class _Head(_Drafter, SerialHead):
     """An exact drafter that acts as an MTP head. It asserts that it has processed the context before drafting."""
 
-    def follow(self, tokens: Sequence[int]) -> None:
-        self._cached = list(tokens)
+    _texts: Mapping[int, list[int]] = MappingProxyType({})
+
+    def follow(self, tokens: Sequence[int], session: int = 0) -> None:
+        self._texts = dict([*self._texts.items(), (session, list(tokens))][-8:])
+
+    def draft(self, requests: Sequence[DraftRequest]) -> list[list[Sample]]:
+        drafts: list[list[Sample]] = []
+        for request in requests:
+            self._cached = self._texts[request.session]
+            drafts += super().draft([request])
+        return drafts
 
     def propose(
         self,
@@ -264,8 +276,10 @@ class ExactStage(PipelineStage):
         """Called for each chunk of `prefill_layers`, so that a simulation can let time pass."""
         self._ahead: tuple[Sequence[tuple[int, int, int]], list[int], Any] | None = None
         """The rows, tokens and results of the decode step that has run ahead."""
-        self._verified: StepControl | None = None
-        """The latest speculative step; None once its recurrent state can no longer be rolled back."""
+        self._drafts: dict[int, int] = {}
+        """The number of draft tokens in each session's latest step, while its recurrent state can be rolled back."""
+        self._verified_cache: int | None = None
+        """The batch of those sessions, if any other operation on it ends that, as with MLX."""
         super().__init__(
             max_rows=placement.slots, max_tokens=max_step_tokens(load), context_tokens=placement.slot_tokens
         )
@@ -299,10 +313,12 @@ class ExactStage(PipelineStage):
             assert ahead == [control.rows, tokens.ravel().tolist()], "another step ran ahead"
             return results
         size = tokens.size
-        if control.has_draft_tokens and not self.is_truncatable:
-            self._verified = control
-        elif self._verified and self._verified.cache == control.cache:
-            self._verified = None
+        if control.has_draft_tokens and not (control.feeds_head and self.parallel_drafts):
+            self._drafts, self._verified_cache = {}, control.cache  # like an engine that keeps one earlier state
+        elif control.has_draft_tokens or control.cache == self._verified_cache:
+            self._verified_cache = None
+        for number, _, count in () if self.is_truncatable else control.rows:
+            self._drafts[number] = (count - 1) * control.samples
         assert self.least_of_ranks(size) == size, "the ranks of a tensor group compute different steps"
         rows: list[list[int]] = []
         for row, ((number, _, count), ids) in enumerate(zip(control.rows, tokens.tolist(), strict=True)):
@@ -347,27 +363,26 @@ class ExactStage(PipelineStage):
 
     def detach(self, control: StepControl, lengths: dict[int, int], keep: Collection[int]) -> Mapping[int, _Cache]:
         for operation in () if self.is_truncatable else control.operations:
-            is_verified = self._verified and self._verified.cache in (operation.cache, *operation.sources)
             if operation.kind == "trim":
-                assert is_verified, "a rollback does not follow its step"
-                self._roll_back(operation.rows[0], lengths)
-            elif is_verified:
-                self._verified = None
+                self._roll_back(operation.session or 0, operation.rows[0], lengths)
+            elif self._verified_cache in (operation.cache, *operation.sources):
+                self._drafts, self._verified_cache = {}, None
+        self._drafts = {number: count for number, count in self._drafts.items() if number not in control.ended}
         ended = {number: self._caches.pop(number) for number in control.ended if number in self._caches}
         return {number: cache for number, cache in ended.items() if number in keep}
 
     def detach_all(self, lengths: Mapping[int, int]) -> Mapping[int, _Cache]:
         assert not self._ahead, "a step ran ahead, but was not issued"
         lengths = dict(lengths)
-        if self._verified:
-            self._roll_back(self._verified.rows[0][2] - 1, lengths)
+        for session, count in list(self._drafts.items()):
+            if count:
+                self._roll_back(session, count, lengths)
+        self._drafts.clear()
         caches, self._caches = self._caches, {}
         return {number: cache for number, cache in caches.items() if lengths.get(number) == cache.length > 0}
 
-    def _roll_back(self, count: int, lengths: dict[int, int]) -> None:
-        assert self._verified is not None
-        ((session, _, tokens),), self._verified = self._verified.rows, None
-        assert 0 < count < tokens
+    def _roll_back(self, session: int, count: int, lengths: dict[int, int]) -> None:
+        assert 0 < count <= self._drafts.pop(session, 0), "a rollback does not follow its step"
         cache = self._caches[session]
         del cache.tokens[-count:], cache.digests[-count:]
         if session in lengths:

@@ -142,8 +142,8 @@ class BlockWriter:
 
     def before_forward(self, control: StepControl) -> None:
         """Save a requested state snapshot before a speculative step runs, while the state has no draft tokens yet."""
-        if control.saves_states and control.has_draft_tokens:
-            self._write_row(control, *control.rows[0], most_blocks=1)
+        for row in control.rows if control.saves_states and control.has_draft_tokens else ():
+            self._write_row(control, *row, most_blocks=1)
 
     def after_step(self, control: StepControl) -> None:
         """Queue the blocks that a step has completed. Called after the step's results have been sent."""

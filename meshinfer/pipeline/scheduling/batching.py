@@ -18,7 +18,7 @@ that no session needs. Sessions of different priorities share only a small micro
 A micro-batch of one session may also contain draft tokens for speculative decoding, from its own text
 (`pipeline.speculation.prompt_lookup`) or from a draft model. The last stage verifies them, and rejected ones are
 dropped from the KV caches. No session may join the micro-batch during verification, because recurrent states and
-sliding windows could then not be rolled back.
+sliding windows could then not be rolled back. On GPUs, a few parallel sessions may all have an MTP head's draft tokens.
 
 For engines that pad batches, each change of a micro-batch is logged, and the log travels with the next step
 (`wire.steps.CacheOperation`). All stages see steps and operations in this order, so a micro-batch can be changed here
@@ -104,6 +104,8 @@ class _Row:
     """Number of draft tokens in the sequence's latest forward pass."""
     is_looked_up: bool = False
     """Whether the latest draft tokens came from prompt lookup."""
+    is_parallel: bool = False
+    """Whether they came from an MTP head while other sessions ran."""
     priority: int = 0
 
 
@@ -123,7 +125,7 @@ class _MicroBatch:
     @property
     def is_verifying(self) -> bool:
         """Whether a forward pass with draft tokens is in flight."""
-        return self.rows[0].draft_tokens > 0
+        return any(row.draft_tokens for row in self.rows)
 
     @property
     def sessions(self) -> tuple[int, ...]:
@@ -266,8 +268,9 @@ class MicroBatches:
             if any(row.session in sessions for row in each.rows):
                 # Drop the unverified draft tokens now. Once the KV cache has moved to the prefix cache, they can no
                 # longer be rolled back.
-                if self._rolls_back and each.is_verifying:
-                    self._log("trim", each.cache, rows=(each.rows[0].draft_tokens,))
+                for row in each.rows:
+                    if self._rolls_back and row.draft_tokens and row.session in sessions:
+                        self._trim(each, row, row.draft_tokens)
                 kept = [index for index, row in enumerate(each.rows) if row.session not in sessions]
                 # Move the last rows into the removed rows' places, so that the stages need not shift all other rows.
                 last = [index for index in kept if index >= len(kept)]
@@ -287,7 +290,7 @@ class MicroBatches:
                 self.drafted += DraftCounts(row.draft_tokens, len(tokens) - 1)
             if rejected := max(0, row.draft_tokens + 1 - len(tokens)):
                 row.position -= rejected
-                self._log("trim", batch.cache, rows=(rejected,))
+                self._trim(batch, row, rejected)
             row.draft_tokens, row.is_looked_up = 0, False
 
     # --- forward passes -------------------------------------------------------------------------
@@ -340,7 +343,7 @@ class MicroBatches:
     def needs_draft(self, speedup: float = 0.0) -> bool:
         """Whether the next decode step should use the draft model, whose `speedup` must beat prompt lookup.
 
-        Always False with several sequences, because drafting for one would delay the others.
+        Always False with several sequences (see `may_draft_together`).
         """
         if self._prompts or self.decoding != 1:
             return False
@@ -349,26 +352,40 @@ class MicroBatches:
             return False
         return lookup.speedup < speedup or not self._look_up(lookup)
 
-    def decode(self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[int] = ()) -> Forward:
+    def may_draft_together(self, sessions: tuple[int, ...]) -> bool:
+        """Whether this micro-batch may have an MTP head's draft tokens beside other sessions."""
+        batches = self._micro_batches
+        chosen = next(each for each in batches if each.sessions == sessions)
+        if self._prompts or chosen.is_ahead or not all(row.lookup for row in chosen.rows):
+            return False
+        if not self._rolls_back:
+            return self._may_draft(chosen)
+        # While recurrent states await a rollback, the rows of other steps run one by one.
+        is_blocked = any(row.draft_tokens and not row.is_parallel for each in batches for row in each.rows)
+        return not is_blocked and len(batches) in (1, self.decoding) and len(batches) <= self._wanted_batches
+
+    def decode(
+        self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[Sequence[int]] = ()
+    ) -> Forward:
         """Build the next decode step of the ready micro-batch that holds `sessions`.
 
-        `drafted` holds the draft model's tokens, if any. Draft tokens are truncated so that the step has at most
-        `most_tokens` tokens per sequence.
+        `drafted` holds equally many tokens of a draft model or MTP head for each session, if any. Draft tokens are
+        truncated so that the step has at most `most_tokens` tokens.
         """
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
-        chosen.ran_at = self._next_pass()
-        draft: Sequence[int] = ()
+        chosen.ran_at, first = self._next_pass(), chosen.rows[0]
         was_ahead, chosen.is_ahead = chosen.is_ahead, False
-        if len(chosen.rows) == 1 and not was_ahead and (lookup := chosen.rows[0].lookup) and self._may_draft(chosen):
-            # Speculate only in a batch of one row: in a larger batch, each draft token slows the step.
-            draft = (drafted or self._look_up(lookup))[: most_tokens - 1]
-            chosen.rows[0].is_looked_up = bool(draft) and not drafted
-            chosen.rows[0].draft_tokens = len(draft)
-        rows = tuple((row.session, row.position, 1 + len(draft)) for row in chosen.rows)
-        tokens = [(row.token, *draft) for row in chosen.rows if row.token is not None]
+        is_parallel = self.decoding > 1 and any(drafted)
+        drafts: Sequence[Sequence[int]] = drafted if is_parallel else [()] * len(sessions)
+        if not is_parallel and len(sessions) == 1 and not was_ahead and first.lookup and self._may_draft(chosen):
+            drafts = drafted if any(drafted) else [self._look_up(first.lookup)]
+        count = min(len(drafts[0]), max(0, most_tokens // len(sessions) - 1))
+        rows = tuple((row.session, row.position, 1 + count) for row in chosen.rows)
+        pairs = zip(chosen.rows, drafts, strict=True)
+        tokens = [(row.token, *draft[:count]) for row, draft in pairs if row.token is not None]
         for row in chosen.rows:
-            row.position += 1 + len(draft)
-            row.token = None
+            row.position, row.token, row.draft_tokens = row.position + 1 + count, None, count
+            row.is_looked_up, row.is_parallel = count > 0 and not any(drafted), is_parallel
         return Forward(chosen.cache, rows, samples=True, tokens=tokens)
 
     def _look_up(self, lookup: PromptLookup) -> Sequence[int]:
@@ -471,6 +488,9 @@ class MicroBatches:
         rows: tuple[int, ...] = (),
     ) -> None:
         self._operations.append(CacheOperation(kind, cache, sources, rows))
+
+    def _trim(self, batch: _MicroBatch, row: _Row, tokens: int) -> None:
+        self._operations.append(CacheOperation("trim", batch.cache, rows=(tokens,), session=row.session))
 
     def _batch_of(self, *prompts: _Prompt) -> int:
         """The id of the batched KV cache in which these prompts are prefilled. The first call creates that cache."""

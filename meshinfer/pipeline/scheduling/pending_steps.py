@@ -175,7 +175,8 @@ class PendingSteps:
         control = oldest.control
         allowed = self.timeout.allowance(oldest.chunk_tokens, control.context_tokens)
         if control.has_draft_tokens:  # without fast kernels, each draft token takes as long as a decode step
-            allowed = max(allowed, self.timeout.allowance(control.rows[0][2], control.context_tokens))
+            tokens = len(control.rows) * control.rows[0][2]
+            allowed = max(allowed, self.timeout.allowance(tokens, control.context_tokens))
         if control.scored_ids:
             allowed *= _SCORING_FACTOR
         if control.restore:  # a long timeout is safe, because a hung stage's own agent detects the hang earlier

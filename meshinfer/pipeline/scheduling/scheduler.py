@@ -29,6 +29,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import groupby
 
 from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.pipeline.caching.resume import ResumedSession
@@ -169,8 +170,13 @@ class Scheduler:
     def speculation(self) -> SpeculationReport:
         lookup, model, obstacle = self._batches.looked_up, self._batches.drafted, self._obstacle
         if self.drafts.has_model:
-            obstacle = SEVERAL_SESSIONS if self.running > 1 else NOT_FASTER if self.drafts.is_pausing else ""
+            is_crowded = self.running > 1 and not self._drafts_together
+            obstacle = SEVERAL_SESSIONS if is_crowded else NOT_FASTER if self.drafts.is_pausing else ""
         return SpeculationReport(lookup.proposed, lookup.accepted, model.proposed, model.accepted, obstacle)
+
+    @property
+    def _drafts_together(self) -> bool:
+        return 1 < self.running <= self.drafts.most_sessions
 
     @property
     def has_work(self) -> bool:
@@ -261,7 +267,8 @@ class Scheduler:
                 case "decoding" if free >= len(turn):
                     if (only := self._only_text()) and self._batches.needs_draft(self.drafts.speedup()):
                         return ProposeDraft(number, self._running[number].record, only[1])
-                    return self._decode_step(turn, free)
+                    is_together = self._drafts_together and self._batches.may_draft_together(turn)
+                    return self._decode_step(turn, free, self.drafts.guess_together(turn) if is_together else ())
                 case _:
                     if not self._admission.make_room():
                         return None
@@ -386,7 +393,7 @@ class Scheduler:
 
     # --- steps ----------------------------------------------------------------------------------
 
-    def _decode_step(self, turn: Turn, free_tokens: int, drafted: Sequence[int] = ()) -> RunStep:
+    def _decode_step(self, turn: Turn, free_tokens: int, drafted: Sequence[Sequence[int]] = ()) -> RunStep:
         return self._forward(self._batches.decode(turn, min(free_tokens, self._max_step_tokens), drafted))
 
     def _prefill_step(self, number: int, free_tokens: int) -> RunStep | None:
@@ -435,10 +442,14 @@ class Scheduler:
         control = self._admission.with_changes(control)
         if self._rolling:
             control = self._rolling.mark(control, self._stage.cache_sizes, self._now())
-        if len(self._running) == len(control.rows) == 1:
-            (session,) = self._running.values()
-            if session.record.guesses:
-                control = self.drafts.prepare(control, len(session.record.token_ids) + len(session.generated))
+        sessions = [self._running.get(number) for number, _, _ in control.rows]
+        if (
+            sessions
+            and self.running <= self.drafts.most_sessions
+            and all(each and each.record.guesses for each in sessions)
+        ):
+            known_tokens = min(len(each.record.token_ids) + len(each.generated) for each in sessions if each)
+            control = self.drafts.prepare(control, known_tokens, self.running)
         return self._number(control, token_ids)
 
     def _number(self, control: StepControl, token_ids: Sequence[Sequence[int]] = ()) -> RunStep:
@@ -452,7 +463,7 @@ class Scheduler:
 
     def drafted(self, session: int, token_ids: Sequence[int]) -> RunStep:
         """Build the decode step that verifies `token_ids`, the draft tokens that a `ProposeDraft` action produced."""
-        return self._decode_step((session,), self._admission.free_tokens(), token_ids)
+        return self._decode_step((session,), self._admission.free_tokens(), [token_ids])
 
     def ran_ahead(self) -> None:
         """Record that the engine has submitted the next decode step (`may_run_ahead`)."""
@@ -516,22 +527,21 @@ class Scheduler:
 
     def _sampled(self, pending: PendingStep, answer: StepAnswer, now: float) -> None:
         rows = pending.control.rows
-        sessions, drafts = [token.session for token in answer.tokens], rows[0][2] - 1
-        if sessions[: len(rows)] != pending.sessions or (
-            sessions[len(rows) :] != [rows[0][0]] * (len(sessions) - len(rows)) or len(sessions) - len(rows) > drafts
-        ):
+        runs = [(number, len([*own])) for number, own in groupby(token.session for token in answer.tokens)]
+        drafts = rows[0][2] - 1
+        if [number for number, _ in runs] != pending.sessions or max(count for _, count in runs) > 1 + drafts:
             raise ProtocolError(
                 f"tokens of {len(answer.tokens)} sessions", expected=f"those of the {len(rows)} sessions in the step"
             )
         if max(token.token_id for token in answer.tokens) >= self._stage.vocab_size:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stage.vocab_size}")
-        is_typical = pending.is_decode and pending.tells_time and self._batches.only
+        is_typical, is_alone = pending.is_decode and pending.tells_time, self._batches.only is not None
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
-        if seconds is not None:
+        if seconds is not None and is_alone:
             after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
             # Record the step's time once, because prompt lookup and the draft model share the same statistics.
             self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
-        self.drafts.verified(pending, answer, seconds)
+        self.drafts.verified(pending, answer, seconds if is_alone or self._drafts_together else None)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
             token_ids = [token.token_id for token in running if token.session == number]
@@ -579,7 +589,7 @@ class Scheduler:
 
 def _draft_source(load: LoadSeat, stage: PipelineStage, times: StepTimes) -> DraftSource:
     if load.placement.mtp:
-        return HeadDrafting(stage.vocab_size, times)
+        return HeadDrafting(stage.vocab_size, times, stage.parallel_drafts)
     return (
         Drafting(
             stage.draft,

@@ -1,4 +1,4 @@
-"""Speculative decoding with a model's own multi-token prediction (MTP) head, for a session that runs alone.
+"""Speculative decoding with a model's own multi-token prediction (MTP) head.
 
 The head needs the final hidden states, so it runs on the last stage. Its draft tokens cost no further message:
 
@@ -8,67 +8,106 @@ The head needs the final hidden states, so it runs on the last stage. Its draft 
 
 The first stage chooses the number of draft tokens from measured times, as for a draft model
 (`pipeline.speculation.draft_length`). It then uses the head's confidence in each token to decide how many to verify.
+
+On GPUs, up to `MTP_SESSIONS` sessions draft at once. Each size of batch has its own estimates.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from statistics import fmean
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import MtpHead, Sample, SampleInput
+from meshinfer.engine.interface import DraftRequest, MtpHead
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import DraftLength
 from meshinfer.pipeline.speculation.speculative import DraftSource, check_draft, confidence_of, forgetting_on_error
 from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
+from meshinfer.planning.model_card import MTP_SESSIONS, MTP_WINDOW_TOKENS
 from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.records import OpenSession
-from meshinfer.wire.steps import StepAnswer, StepControl
+from meshinfer.wire.steps import HeadDraft, StepAnswer, StepControl
+
+
+@dataclass(slots=True)
+class _Pace:
+    """The estimates for the steps of one batch size, beside one number of other sessions."""
+
+    times: StepTimes
+    length: DraftLength
+    steps: int = 0
 
 
 class HeadDrafting(DraftSource):
-    """The first stage's side of MTP: requests draft tokens and stores them for the session's next step."""
+    """The first stage's side of MTP: requests draft tokens and stores them for each session's next step.
+
+    `times` holds the times of a session that runs alone. `parallel_drafts` is `EngineStage.parallel_drafts`.
+    """
 
     has_model = True
 
-    def __init__(self, vocab_size: int, times: StepTimes) -> None:
-        self._vocab_size = vocab_size
-        self._length = DraftLength(times)
-        self._session = 0
-        self._proposed: Sequence[int] = ()
-        """The draft tokens that the MTP head has proposed to follow the session's latest token."""
-        self._confidences: Sequence[float] = ()
-        """The probability that the MTP head gave each token in `_proposed`."""
-        self._is_in_flight = False
-        """Whether the session's step in flight contains draft tokens from the MTP head."""
+    def __init__(self, vocab_size: int, times: StepTimes, parallel_drafts: int = 0) -> None:
+        self._vocab_size, self._parallel_drafts = vocab_size, parallel_drafts
+        self.most_sessions = MTP_SESSIONS if parallel_drafts else 1
+        self._alone = self._latest = _Pace(times, DraftLength(times))
+        self._paces = {(1, 1): self._alone}
+        """By the numbers of rows and of running sessions."""
+        self._running = self._session = 0
+        self._proposed: dict[int, HeadDraft] = {}
+        """What the head has proposed to follow each session's latest token."""
+        self._in_flight: set[int] = set()
+        """The sessions whose step in flight contains draft tokens from the MTP head."""
 
     @property
     def is_pausing(self) -> bool:
-        return self._length.is_pausing
+        return self._latest.length.is_pausing
 
     def speedup(self) -> float:
-        return self._length.speedup(len(self._proposed), self._confidences)
+        draft = self._proposed.get(self._session) or HeadDraft(0, (), ())
+        return self._alone.length.speedup(len(draft.tokens), draft.confidences)
 
-    def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
-        ((session, position, count),) = control.rows
-        if session != self._session:
-            self._session, self._proposed, self._is_in_flight = session, (), False
-            self._confidences = ()
-            self._length.begin()
-        if control.recalls or known_tokens - (position + count) >= MTP_WINDOW_TOKENS // 2:
+    def _pace(self, rows: int) -> _Pace:
+        key = rows, max(rows, self._running)
+        if key not in self._paces:
+            self._paces[key] = _Pace(times := StepTimes(), DraftLength(times))
+        return self._paces[key]
+
+    def prepare(self, control: StepControl, known_tokens: int, running: int = 1) -> StepControl:
+        (session, position, count), self._running = control.rows[0], running
+        if running == 1 and session != self._session:
+            self._session, self._proposed = session, {key: it for key, it in self._proposed.items() if key == session}
+            self._alone.length.begin()
+        is_padded = any(other != count for _, _, other in control.rows)
+        if control.recalls or is_padded or known_tokens - (position + count) >= MTP_WINDOW_TOKENS // 2:
             return control
-        wanted = self._length.next(known_tokens) if control.samples else 0
-        return replace(control, feeds_head=True, wanted_drafts=self._length.limit(wanted, stops_early=False))
+        if not control.samples:
+            return replace(control, feeds_head=True)
+        self._latest = pace = self._pace(len(control.rows))
+        pace.steps += 1
+        wanted = pace.length.limit(pace.length.next(known_tokens if running == 1 else pace.steps), stops_early=False)
+        return replace(
+            control, feeds_head=True, wanted_drafts=wanted if running == 1 else min(wanted, self._parallel_drafts)
+        )
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
         del record, tokens
-        drafted = self._proposed if session == self._session else ()
-        self._is_in_flight = bool(drafted)
-        return drafted[: self._length.worth_verifying(self._confidences)] if drafted else ()
+        if (draft := self._proposed.get(session)) is None:
+            return ()
+        self._in_flight.add(session)
+        return draft.tokens[: self._alone.length.worth_verifying(draft.confidences)]
+
+    def guess_together(self, sessions: Sequence[int]) -> Sequence[Sequence[int]]:
+        drafts = [self._proposed[each] for each in sessions if each in self._proposed]
+        if len(drafts) < len(sessions):
+            return ()
+        self._in_flight.update(sessions)
+        means = [*map(fmean, zip(*(each.confidences for each in drafts), strict=False))][: self._parallel_drafts]
+        count = self._pace(len(sessions)).length.worth_verifying(means)
+        return [each.tokens[:count] for each in drafts]
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
         """Process a decode step's reply: update the acceptance rate, and keep the MTP head's new draft tokens.
@@ -76,33 +115,37 @@ class HeadDrafting(DraftSource):
         Raises:
             ProtocolError: `answer` has more draft tokens than were requested, or invalid token ids.
         """
-        del seconds
-        control, drafted = step.control, answer.draft_tokens
-        if len(drafted) > control.wanted_drafts or max(drafted, default=0) >= self._vocab_size:
-            raise ProtocolError(
-                f"the draft tokens {list(drafted)}",
-                expected=f"at most {control.wanted_drafts} token ids below {self._vocab_size}",
-            )
-        if len(answer.draft_confidences) != len(drafted):
-            raise ProtocolError(f"{len(answer.draft_confidences)} confidences", expected="one for each draft token")
-        if all(session != self._session for session, _, _ in control.rows):
-            return
-        verified = control.rows[0][2] - 1
-        # Do not update the acceptance rate while drafting is paused, because the pause has just reset that rate.
-        if self._is_in_flight and verified and not self.is_pausing:
-            check_draft(self._length, self._proposed, self._confidences, answer)
-        self._proposed, self._confidences, self._is_in_flight = drafted, answer.draft_confidences, False
-        if drafted:
-            self._length.drafted(len(drafted), answer.draft_seconds)
+        control, pace = step.control, self._pace(len(step.control.rows))
+        for draft in answer.drafts:
+            is_wanted = draft.session in step.sessions and 0 < len(draft.tokens) <= control.wanted_drafts
+            if not is_wanted or max(draft.tokens) >= self._vocab_size:
+                raise ProtocolError(
+                    f"the draft tokens {list(draft.tokens)}",
+                    expected=f"at most {control.wanted_drafts} token ids below {self._vocab_size}",
+                )
+            if len(draft.confidences) != len(draft.tokens):
+                raise ProtocolError(f"{len(draft.confidences)} confidences", expected="one for each draft token")
+        if seconds is not None and pace is not self._alone:
+            pace.times.observe(control.rows[0][2] - 1, seconds, after_rollback=False)
+        for session in step.sessions:
+            draft = self._proposed.pop(session, None)
+            # Do not update the acceptance rate while drafting is paused, because the pause has just reset that rate.
+            if draft and session in self._in_flight and control.has_draft_tokens and not pace.length.is_pausing:
+                check_draft(pace.length, draft.tokens, draft.confidences, answer.tokens_of(session))
+            self._in_flight.discard(session)
+        newest = [*self._proposed.values(), *answer.drafts][-MTP_SESSIONS:]  # older ones are of ended sessions
+        self._proposed = {each.session: each for each in newest}
+        if answer.drafts:
+            pace.length.drafted(max(len(each.tokens) for each in answer.drafts), answer.draft_seconds)
         elif control.wanted_drafts:  # Count a missing draft as a rejection, so that a failing head is paused.
-            self._length.checked(1, 0)
+            pace.length.checked(1, 0)
 
 
 def with_draft_tokens(
     answer: StepAnswer, control: StepControl, stage: PipelineStage, last_stage: LastStage
 ) -> StepAnswer:
     """On the last stage, feed the latest step to the MTP head and add its draft tokens to `answer`."""
-    if (head := stage.mtp) is not None and control.feeds_head and len(control.rows) == 1:
+    if (head := stage.mtp) is not None and control.feeds_head and (len(control.rows) == 1 or stage.parallel_drafts):
         # On an error, reply without draft tokens. The first stage pauses drafting if that keeps happening.
         with forgetting_on_error(head):
             return _drafted_by(head, answer, control, stage, last_stage)
@@ -112,29 +155,19 @@ def with_draft_tokens(
 def _drafted_by(
     head: MtpHead, answer: StepAnswer, control: StepControl, stage: PipelineStage, last_stage: LastStage
 ) -> StepAnswer:
-    began = time.perf_counter()
-    ((session, position, _),) = control.rows
-    if (trace := stage.sessions.running(session)) is None:
-        return answer
-    text = with_placeholders(trace.tokens, trace.images)
-    head.follow(text)
-    if not (control.wanted_drafts and answer.tokens) or (start := last_stage.start_of(session)) is None:
-        return answer
-    tokens = [*text[: position + len(answer.tokens)], answer.tokens[-1].token_id]
-    sampling, prompt_tokens = replace(start.sampling, top_logprobs=0), start.prompt_tokens - start.emitted
-    most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - len(tokens) - 1)
-
-    def how(known: Sequence[int]) -> SampleInput:
-        """Build a sampling input with the target model's seed and token index, which raises the acceptance rate."""
-        return SampleInput(sampling, len(known) - prompt_tokens, known, prompt_tokens)
-
-    confidences: list[float] = []
-
-    def goes_on(sample: Sample) -> bool:
-        confidences.append(confidence_of(sample))
-        return True  # Never stop early: only the first stage knows how many draft tokens are worth verifying.
-
-    drafted = head.propose(tokens, most, how, start.stop_token_ids, goes_on) if most > 0 else []
-    last_stage.head_proposed(session, tuple(drafted))
-    seconds = time.perf_counter() - began
-    return replace(answer, draft_tokens=tuple(drafted), draft_seconds=seconds, draft_confidences=tuple(confidences))
+    began, requests = time.perf_counter(), list[DraftRequest]()
+    for session, position, _ in control.rows:
+        if (trace := stage.sessions.running(session)) is None:
+            continue
+        head.follow(text := with_placeholders(trace.tokens, trace.images), session)
+        if control.wanted_drafts and (sampled := answer.tokens_of(session)) and (start := last_stage.start_of(session)):
+            accepted, sampling = position + len(sampled), replace(start.sampling, top_logprobs=-1)
+            most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - accepted - 2)
+            rest = most, sampling, start.prompt_tokens - start.emitted, start.stop_token_ids
+            requests += [DraftRequest(session, text, accepted, sampled[-1], *rest)] * (most > 0)
+    drafts: list[HeadDraft] = []
+    for request, samples in zip(requests, head.draft(requests) if requests else (), strict=True):
+        tokens = tuple(each.token_id for each in samples)
+        last_stage.head_proposed(request.session, tokens)
+        drafts += [HeadDraft(request.session, tokens, tuple(map(confidence_of, samples)))] * bool(tokens)
+    return replace(answer, drafts=tuple(drafts), draft_seconds=time.perf_counter() - began) if requests else answer

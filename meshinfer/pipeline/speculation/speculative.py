@@ -74,13 +74,12 @@ def confidence_of(sample: Sample) -> float:
     return math.exp(min(sample.logprob or 0.0, 0.0))
 
 
-def check_draft(length: DraftLength, drafted: Sequence[int], confidences: Sequence[float], answer: StepAnswer) -> None:
+def check_draft(length: DraftLength, drafted: Sequence[int], confidences: Sequence[float], sampled: list[int]) -> None:
     """Record how many draft tokens were accepted.
 
     If the draft was only partly verified, the step's final sampled token is also compared with the first unverified
     draft token.
     """
-    sampled = [each.token_id for each in answer.tokens]
     length.checked(min(len(drafted), len(sampled)), shared_length(list(drafted), sampled), confidences)
 
 
@@ -88,6 +87,8 @@ class DraftSource:
     """The scheduler's interface to a drafting model. The base class serves instances that have no such model."""
 
     has_model = False
+    most_sessions = 1
+    """How many sessions may run while this source drafts."""
 
     @property
     def is_pausing(self) -> bool:
@@ -103,12 +104,12 @@ class DraftSource:
         """The expected speedup of the next decode step if it uses this draft model or MTP head."""
         return 1.0
 
-    def prepare(self, control: StepControl, known_tokens: int) -> StepControl:
+    def prepare(self, control: StepControl, known_tokens: int, running: int = 1) -> StepControl:
         """Add a request for draft tokens from a later stage (the MTP head) to a step, if this source needs one.
 
-        Called only if a single session is running. `known_tokens` is that session's current length.
+        `known_tokens` is the current length of the step's shortest session. At most `most_sessions` are `running`.
         """
-        del known_tokens
+        del known_tokens, running
         return control
 
     def is_wanted(self, session: int, tokens: Sequence[int]) -> bool:
@@ -129,6 +130,11 @@ class DraftSource:
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
         """Draft tokens for the session, which has `tokens` so far; none if speculation would not be faster."""
         del session, record, tokens
+        return ()
+
+    def guess_together(self, sessions: Sequence[int]) -> Sequence[Sequence[int]]:
+        """Equally many draft tokens for each session of a micro-batch, while several sessions run; or none."""
+        del sessions
         return ()
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
@@ -271,7 +277,7 @@ class Drafting(DraftSource):
             return
         drafted, ahead = self._in_flight if step.sessions == [self._session] else (), self._ahead
         if drafted:
-            check_draft(self._length, drafted, self._confidences, answer)
+            check_draft(self._length, drafted, self._confidences, answer.tokens_of(self._session))
         self._in_flight, self._continue, self._ahead = (), None, []
         if drafted and ahead and [each.token_id for each in answer.tokens] == [*drafted, ahead[0].token_id]:
             self._ahead = ahead[1:]

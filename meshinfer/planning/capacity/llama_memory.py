@@ -19,6 +19,8 @@ from itertools import accumulate
 from meshinfer.base.units import MIB
 from meshinfer.planning.model_card import (
     CACHE_BLOCK_TOKENS,
+    MTP_SESSIONS,
+    MTP_SHARED_WINDOW_TOKENS,
     MTP_WINDOW_TOKENS,
     STATE_ELEMENT_BYTES,
     EmbedderCard,
@@ -44,6 +46,8 @@ SPARE_LOGIT_ROWS = 16
 """Extra rows in the logits buffer for verifying draft tokens, in addition to one row per session."""
 LAST_STAGE_LOGITS = 4
 """On the last stage of a split model, llama.cpp's output buffer is this many times the size of the logits."""
+MTP_TOKENS = MTP_WINDOW_TOKENS + (MTP_SESSIONS - 1) * MTP_SHARED_WINDOW_TOKENS
+"""The windows of all sessions together."""
 MTP_CHUNK_TOKENS = 128
 """Chunk size with which an MTP head fills its KV cache. A larger chunk would need a larger compute buffer."""
 ALWAYS_TIED = frozenset({"bitnet", "cohere2", "command-r", "gemma", "gemma2", "openelm", "plm", "zonos3"})
@@ -153,13 +157,13 @@ class LlamaNeeds:
         self._mtp, self._mtp_host_bytes = DeviceBytes(), 0
         """The MTP head's memory on the last stage's last device, and in that stage's RAM (excluding the embedding)."""
         if engine and (head := engine.mtp):
-            cells = MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS
-            compute = self._compute_bytes(sizes, MTP_CHUNK_TOKENS, cells) + 2 * card.vocab_size * _FLOAT_BYTES
-            self._mtp = DeviceBytes(_stored(head.weights), 2 * head.kv_elements_per_token * cells, compute)
-            # The RAM holds the hidden states of the MTP window, and three copies of one step's hidden states.
-            self._mtp_host_bytes = (
-                (MTP_WINDOW_TOKENS + 3 * self._chunk) * head.streams * card.hidden_size * _FLOAT_BYTES
+            cells = MTP_TOKENS + CACHE_BLOCK_TOKENS
+            compute = (
+                self._compute_bytes(sizes, MTP_CHUNK_TOKENS, cells) + 2 * MTP_SESSIONS * card.vocab_size * _FLOAT_BYTES
             )
+            self._mtp = DeviceBytes(_stored(head.weights), 2 * head.kv_elements_per_token * cells, compute)
+            # The RAM holds the hidden states of the MTP windows, and three copies of one step's hidden states.
+            self._mtp_host_bytes = (MTP_TOKENS + 3 * self._chunk) * head.streams * card.hidden_size * _FLOAT_BYTES
         self._first = DeviceBytes()
         """Memory for the draft model and vision encoder. Only the first stage holds them, on its last device."""
         if (draft := card.draft) is not None:

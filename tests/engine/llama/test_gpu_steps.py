@@ -16,7 +16,8 @@ import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.cpu_sampling import BLOCK
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface import Sample, SampleInput, find_engine
+from meshinfer.engine.llama.drafting import mtp_head
 from meshinfer.engine.llama.library import lc
 from meshinfer.pipeline.caching import rolling_snapshots
 from meshinfer.pipeline.caching.disk_cache import DiskCache
@@ -24,11 +25,12 @@ from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
-from meshinfer.wire.records import CancelSession, OpenSession, Sampling, Token
+from meshinfer.wire.records import CancelSession, DraftCounts, OpenSession, Sampling, Token
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import SessionStart, StepControl
 from tests.engine.llama.faulty_gpu import any_gpu, linux_only
-from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, write_gguf_model
+from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, write_gguf_model, write_predicting_gguf
+from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.resume_kit import INSTANCE, wanted
 from tests.pipeline.seat_loops import SeatLoops
 
@@ -62,7 +64,7 @@ class Instance(SeatLoops):
             Seat(NodeId(f"node{start}"), start, end, engine="llama", offload=Offload((DeviceLayers(gpu, end - start),)))
             for start, end in itertools.pairwise([0, *cuts, LAYERS])
         )
-        placement = Placement(ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats, snapshots=8)
+        placement = Placement(ModelId("tiny"), "digest", LAYERS, "pipeline", DIRECT, context, 4, seats, snapshots=16)
         placement, in_flight = replace(placement, kv_cache="f32", **fields), StepsInFlight(micro_batches, len(seats))
         self.store = BlockStore(None)
         super().__init__(
@@ -77,8 +79,8 @@ class Instance(SeatLoops):
 
 
 class Model:
-    def __init__(self, recipe: str, directory: Path, gpu: str) -> None:
-        self._where = write_gguf_model(recipe, directory, layers=LAYERS, keys=RECIPES[recipe]), gpu
+    def __init__(self, directory: Path, gpu: str) -> None:
+        self._where = directory, gpu
         self._plain = self.instance()
         self._plain.steppers[0].is_asynchronous = False
 
@@ -92,7 +94,14 @@ class Model:
 
 @pytest.fixture(scope="module", params=RECIPES)
 def model(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, gpu: str) -> Model:
-    return Model(request.param, tmp_path_factory.mktemp("model") / "model", gpu)
+    directory = tmp_path_factory.mktemp("model")
+    return Model(write_gguf_model(request.param, directory, layers=LAYERS, keys=RECIPES[request.param]), gpu)
+
+
+@pytest.fixture(scope="module", params=["qwen35+mtp", "glm4moe"])
+def with_head(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, gpu: str) -> Model:
+    directory, keys = tmp_path_factory.mktemp("model"), RECIPES.get(request.param.removesuffix("+mtp"), {})
+    return Model(write_gguf_model(request.param, directory, layers=LAYERS, keys=keys), gpu)
 
 
 def request(number: int, prompt_tokens: int, count: int, sampling: Sampling = SEEDED, **changed: Any) -> OpenSession:
@@ -212,3 +221,51 @@ def test_the_pool_grows_and_stages_fail_over_with_a_step_in_flight(model: Model,
     instance.next_epoch(lost, context_tokens=768)
     instance.work()
     assert [instance.tokens(decoding), instance.tokens(prefilling)] == model.answers(decoding, prefilling)
+
+
+def drafts_of(instance: Instance, record: OpenSession) -> DraftCounts:
+    tokens = [each for each in instance.records if isinstance(each, Token) and each.session_id == record.session_id]
+    return sum((each.drafts for each in tokens if each.drafts), DraftCounts())
+
+
+def test_a_head_drafts_well_for_each_of_several_sessions(gpu: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    fix_draft_length(monkeypatch, 3)
+    model = Model(write_predicting_gguf(tmp_path, layers=LAYERS, keys=RECIPES["qwen35"]), gpu)
+    records = [request(n, 9 + 4 * n, 24, Sampling(seed=0), guesses=True) for n in (1, 2, 3)]
+    instance = model.instance(mtp=True, rollback_states=True)
+    assert instance.run(*records) == model.answers(*records)
+    assert all(drafts_of(instance, record).accepted >= 12 for record in records)
+
+
+@pytest.mark.parametrize(("cuts", "sessions", "micro_batches"), [((), 4, 1), ((2,), 3, 1), ((2,), 2, 2)])
+def test_parallel_drafts_are_rejected_cancelled_and_interrupted(
+    with_head: Model, cuts: Sequence[int], sessions: int, micro_batches: int, monkeypatch: pytest.MonkeyPatch
+):
+    records = [request(n, 19 + 4 * n, 40 + n, guesses=True) for n in range(1, sessions + 1)]
+    answers = with_head.answers(*records)
+
+    def mostly_right(_logits: Any, given: SampleInput) -> Sample:
+        is_right = (given.index + given.sampling.seed) % 6 and given.sampling.seed <= sessions
+        return Sample(answers[given.sampling.seed - 1][given.index] if is_right else 0)
+
+    fix_draft_length(monkeypatch, 3)
+    monkeypatch.setattr(mtp_head, "draft_sample", mostly_right)
+    instance = with_head.instance(cuts, micro_batches, mtp=True, rollback_states=True)
+    instance.open(*records)
+    instance.work(lambda: all(len(instance.tokens(record)) >= 16 for record in records))
+    for counts in (drafts_of(instance, record) for record in records):
+        assert 4 < counts.accepted < counts.proposed == counts.proposed_by_mtp
+
+    instance.work(lambda: instance.has_step_in_flight)
+    instance.send(CancelSession(records[0].session_id))
+    instance.work(lambda: len(instance.tokens(records[1])) >= 28 and instance.has_step_in_flight)
+    cancelled = instance.origin.records.pop(records[0].session_id)
+    instance.next_epoch(context_tokens=640)
+    instance.work()
+    assert [instance.tokens(record) for record in records[1:]] == answers[1:]
+
+    texts = [(*record.token_ids, *instance.tokens(record)[:-1]) for record in (cancelled, *records[1:])]
+    turns = [replace(request(9 + n, 1, 8), token_ids=(*text, 1, 2)) for n, text in enumerate(texts)]
+    assert instance.run(*turns) == with_head.answers(*turns)
+    missed = [len(text) - instance.origin.cached[turn.session_id] for turn, text in zip(turns, texts, strict=True)]
+    assert max(missed) <= 4, missed

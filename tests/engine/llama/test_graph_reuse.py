@@ -74,7 +74,7 @@ class Steps:
         new = [each for each in sessions if each not in self.lengths]
         self.lengths[sessions[0]] -= rejected
         control = StepControl(
-            (CacheOperation("trim", sessions[0], rows=(rejected,)),) if rejected else (),
+            (CacheOperation("trim", sessions[0], rows=(rejected,), session=sessions[0]),) if rejected else (),
             sessions[0],
             tuple((each, self.lengths[each], len(tokens)) for each in sessions),
             samples=not new,

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import MeshinferError, OutOfMemory
-from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.llama.drafting import mtp_context, mtp_head
 from meshinfer.engine.llama.drafting.mtp_context import MtpContext
 from meshinfer.engine.llama.graphs.graph_cut import drop_nodes
@@ -102,12 +101,13 @@ def llama_draft_logits(directory: Path, text: Sequence[int]) -> np.ndarray:
 def record_drafts(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], np.ndarray]]:
     """For each draft token from now on: the text before it, and the head's logits."""
     seen: list[tuple[list[int], np.ndarray]] = []
+    add = mtp_head._Draft.add
 
-    def sample(logits: np.ndarray, inputs: Any, vocab_size: int) -> Any:
-        seen.append((list(inputs[0].seen), logits[0]))
-        return sample_rows(logits, inputs, vocab_size)
+    def record(draft: Any, logits: np.ndarray, output: np.ndarray) -> None:
+        seen.append(([*draft.request.tokens(), *(each.token_id for each in draft.samples)], logits.copy()))
+        add(draft, logits, output)
 
-    monkeypatch.setattr(mtp_head, "sample_rows", sample)
+    monkeypatch.setattr(mtp_head._Draft, "add", record)
     return seen
 
 
@@ -133,18 +133,20 @@ def test_a_last_stage_drafts_as_the_whole_model_does(case: str, tmp_path: Path, 
             assert logits.argmax(1).tolist() == reference.argmax(1).tolist()
 
 
-def test_accepted_draft_tokens_enter_the_cache_of_the_head(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize("width", [1, mtp_head._GPU_WIDTH])
+def test_accepted_draft_tokens_enter_the_cache_of_the_head(width: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     model, seen = Model(SUBJECTS["llama"], write_predicting_gguf(tmp_path), 5), record_drafts(monkeypatch)
     dropped: list[int] = []
     monkeypatch.setattr(
         mtp_context, "drop_nodes", lambda graph, mask: (dropped.append(mask.sum()), drop_nodes(graph, mask))
     )
     pipeline, prompt = Pipeline(model, (2,), context=256, mtp=True), [3 + index for index in range(150)]
+    pipeline.stages[-1].mtp._width = width
     assert pipeline.run(wanted(1, prompt, 40, GREEDY)) == [model.greedy(prompt, 40)]
     assert sum(step.samples for step in pipeline.steps) < 25
     assert min(dropped) > 10, "only their keys and values are computed"
-    text, logits = seen[5 * DRAFTS]
-    np.testing.assert_allclose(logits, llama_draft_logits(tmp_path, text)[0], atol=1e-3)
+    logits = [each for _, each in seen[5 * DRAFTS : 6 * DRAFTS]]
+    np.testing.assert_allclose(logits, llama_draft_logits(tmp_path, seen[5 * DRAFTS][0]), atol=1e-3)
 
 
 def test_it_drafts_after_a_failover_a_cache_hit_and_a_resize(model: Model, monkeypatch: pytest.MonkeyPatch):

@@ -24,7 +24,7 @@ from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.records import DraftCounts, Sampling, Token
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
-from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
+from meshinfer.wire.steps import HeadDraft, SampledToken, StepAnswer, StepControl
 from tests.engine.mlx.mtp_kit import CONFIGS, write_checkpoint
 from tests.engine.mlx.tiny_models import VOCABULARY
 from tests.engine.test_conformance import SUBJECTS, Model, Pipeline
@@ -184,7 +184,7 @@ def asked_for(steps: int, *, accepts: bool, draft_seconds: float) -> list[int]:
         tokens = (SampledToken(1, 0),) * (1 + count * accepts)
         seconds = control.wanted_drafts * draft_seconds
         drafted, confidences = (0,) * control.wanted_drafts, (0.95,) * control.wanted_drafts
-        answer = StepAnswer(tokens, draft_tokens=drafted, draft_seconds=seconds, draft_confidences=confidences)
+        answer = StepAnswer(tokens, drafts=(HeadDraft(1, drafted, confidences),) * bool(drafted), draft_seconds=seconds)
         times.observe(count, 0.1 + 0.01 * count, after_rollback=False)
         drafting.verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
         position += len(tokens)
@@ -201,7 +201,7 @@ def test_the_head_drafts_only_while_that_is_faster():
 @pytest.mark.parametrize("drafted", [(1, 2, 3), (VOCABULARY,), (1,)], ids=["too many", "unknown", "no confidence"])
 def test_invalid_draft_tokens_are_refused(drafted: tuple[int, ...]):
     control = StepControl(cache=1, rows=((1, 5, 1),), samples=True, feeds_head=True, wanted_drafts=2)
-    answer = StepAnswer((SampledToken(1, 0),), draft_tokens=drafted)
+    answer = StepAnswer((SampledToken(1, 0),), drafts=(HeadDraft(1, drafted, ()),))
     with pytest.raises(ProtocolError, match="confidences" if drafted == (1,) else "draft tokens"):
         HeadDrafting(VOCABULARY, StepTimes()).verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
 

@@ -84,7 +84,7 @@ def test_only_a_likelier_match_displaces_a_models_draft(matched: int, displaces:
     batches.regroup()
     assert not batches.needs_draft(), "prompt lookup has a draft"
     assert batches.needs_draft(speedup=1.8) != displaces
-    ((_, *draft),) = batches.decode((1,), 3, () if displaces else (1, 2)).tokens
+    ((_, *draft),) = batches.decode((1,), 3, () if displaces else [(1, 2)]).tokens
     assert draft == (PASSAGE[30:32] if displaces else [1, 2])
     batches.sampled(1, draft[0], 5)
     assert (batches.looked_up if displaces else batches.drafted) == DraftCounts(2, 1)

@@ -209,6 +209,7 @@ class SimHousehold(Cluster):
         self.laptops: list[HouseholdLaptop] = []
         self.last_step_at = 0.0
         self.fabric.overlaps_steps = lambda node_id: random.Random(node_id).random() < 0.7
+        self.fabric.parallel_drafts = 3
         self.fabric.witness = lambda _: setattr(self, "last_step_at", shared_time())
 
     @property

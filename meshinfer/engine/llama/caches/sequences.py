@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from meshinfer.base.errors import ProtocolError
@@ -105,8 +105,8 @@ class SequenceTable:
         self._clock = itertools.count(1)
         self._pinned: KvSequence | None = None
         self._pinned_length = 0
-        self.verified: KvSequence | None = None
-        """The cache whose latest step, run by `verify`, can still be truncated."""
+        self.verified: set[KvSequence] = set()
+        """The caches whose latest step, run by `verify`, can still be truncated."""
         self.spilled: StateSnapshot | None = None
         """The state that `pin_window` preserved, if it was moved to RAM to free the spare sequence id.
 
@@ -150,32 +150,41 @@ class SequenceTable:
         return run
 
     def verify(
-        self, cache: KvSequence, tokens: Array, hidden: Array | None, width: int, images: ImageBatch | None
+        self, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None, width: int, images: ImageBatch | None
     ) -> Array:
-        """Run a speculative step that `go_back` can truncate, until the next `pin_window`.
+        """Run a speculative step that `go_back` can truncate, until `confirm`.
 
         The step is padded to `width` tokens, at most one more than `Context.rollback_tokens`. The results include the
         padding. llama.cpp truncates a step only once, so the padding stays in the context until the draft is verified.
         """
         count = tokens.shape[1]
-        self.prepare([cache], count)
-        assert cache.seq_id is not None
+        self.prepare(caches, tokens.size)
+        seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
         padded = [min(index, count - 1) for index in range(width)]
         hidden = None if hidden is None else hidden[:, padded]
-        results = self.context.run([cache.seq_id], [cache.length], tokens[:, padded], hidden, "all", images)
-        cache.length += count
-        self._set_verified(cache)
+        results = self.context.run(seq_ids, [each.length for each in caches], tokens[:, padded], hidden, "all", images)
+        for cache in caches:
+            cache.length += count
+        self.verified.update(caches)
+        self.context.keep_rows_apart(wanted=True)
         return results
+
+    def confirm(self, caches: Iterable[KvSequence]) -> None:
+        """Make the tokens that `verify` has run final, and remove their padding."""
+        for cache in self.verified.intersection(caches):
+            if self._has_padding(cache):
+                assert cache.seq_id is not None
+                self._cut(cache.seq_id, cache.length, None)
+            self.verified.remove(cache)
+            self.context.keep_rows_apart(wanted=bool(self.verified))
 
     def drop_padding(self, cache: KvSequence) -> None:
         """Remove the padding that `verify` has left in a cache. If there was any, its draft tokens become final."""
-        if cache is self.verified and cache.seq_id is not None and self.context.length(cache.seq_id) > cache.length:
-            self._cut(cache.seq_id, cache.length, None)
-            self._set_verified(None)
+        if cache in self.verified and self._has_padding(cache):
+            self.confirm([cache])
 
-    def _set_verified(self, cache: KvSequence | None) -> None:
-        self.verified = cache
-        self.context.keep_rows_apart(wanted=cache is not None)
+    def _has_padding(self, cache: KvSequence) -> bool:
+        return cache.seq_id is not None and self.context.length(cache.seq_id) > cache.length
 
     def prepare(self, caches: Collection[KvSequence], tokens: int) -> None:
         """Load `caches` into the context, and free enough cells for `tokens` more tokens."""
@@ -262,9 +271,6 @@ class SequenceTable:
         out of the window, and overwrite the recurrent state.
         """
         spare_id, traits = self.context.size.sequences, self.context.traits
-        if self.verified is not None:
-            self.drop_padding(self.verified)
-            self._set_verified(None)
         if self._pinned is not None:
             self.context.remove(spare_id)
         self._pinned, self.spilled = cache, None
@@ -300,6 +306,7 @@ class SequenceTable:
     def replace_context(self, make: Callable[[], Context], free_bytes: int) -> None:
         """Replace the context and move over the caches that fit, using at most `free_bytes` of RAM meanwhile."""
         self.pin_window(None)
+        self.confirm(self.verified)
         moving: list[KvSequence] = []
         for cache in sorted(self._in_context(), key=lambda cache: -cache.used_at):
             assert cache.seq_id is not None
@@ -375,7 +382,7 @@ class SequenceTable:
         `of_sessions` allows evicting a session's cache. That is needed only briefly, when this stage's prefix cache hit
         is longer than the scheduler accounted for.
         """
-        others = (cache for cache in self._in_context() if cache not in (*spared, self._pinned, self.verified))
+        others = (cache for cache in self._in_context() if cache not in (*spared, self._pinned, *self.verified))
         movable = (cache for cache in others if of_sessions or not cache.is_attached)
         return min(movable, key=lambda cache: (cache.is_attached, cache.used_at), default=None)
 

@@ -8,10 +8,9 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.context import logged_buffer_bytes, step_threads
@@ -20,17 +19,27 @@ from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphHook, drop_nodes
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
 from meshinfer.engine.llama.loading.slice_file import read_stored
+from meshinfer.engine.llama.pending_array import Floats
 from meshinfer.engine.llama.range_context import TokenBatch
 from meshinfer.models.formats.gguf import GgufTensor
 from meshinfer.models.formats.gguf_mtp import own_mixer
-from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS
-from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_WINDOW_TOKENS
+from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS, MTP_TOKENS
+from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_SESSIONS
 
 _NONE, _SET_ROWS = map(ggml.op_number, ("NONE", "SET_ROWS"))
 
 
+class Entries(NamedTuple):
+    """Consecutive entries of one sequence's KV cache. Each is computed from a hidden state and the next token."""
+
+    sequence: int
+    position: int
+    tokens: Sequence[int]
+    hidden: Floats
+
+
 class MtpContext:
-    """Runs the MTP head on one sequence. Each KV entry is computed from a hidden state and the next token.
+    """Runs the MTP head.
 
     Raises:
         OutOfMemory: an allocation failed.
@@ -39,9 +48,10 @@ class MtpContext:
     def __init__(self, layers: LayerRange) -> None:
         parameters = lc.llama_context_default_params()
         parameters.ctx_type, parameters.no_perf = lc.LLAMA_CONTEXT_TYPE_MTP, True
-        parameters.n_ctx = MTP_WINDOW_TOKENS + CACHE_BLOCK_TOKENS  # with room for draft tokens
+        parameters.n_ctx = MTP_TOKENS + CACHE_BLOCK_TOKENS  # with room for draft tokens
         parameters.n_batch = parameters.n_ubatch = MTP_CHUNK_TOKENS
-        parameters.n_seq_max = parameters.n_outputs_max = 1
+        parameters.n_seq_max = parameters.n_outputs_max = MTP_SESSIONS
+        parameters.kv_unified = True
         parameters.n_threads = parameters.n_threads_batch = step_threads().pool_size
         with ExitStack() as resources, logged_lines() as lines:
             self._weights = [_OwnWeight(tensor, resources) for tensor in own_mixer(layers.header)]
@@ -66,30 +76,34 @@ class MtpContext:
     def use_threads(self, count: int) -> None:
         lc.llama_set_n_threads(self._context, count, count)
 
-    def truncate(self, entries: int) -> None:
-        lc.llama_memory_seq_rm(lc.llama_get_memory(self._context), 0, entries or -1, -1)
+    def truncate(self, sequence: int, entries: int) -> None:
+        lc.llama_memory_seq_rm(lc.llama_get_memory(self._context), sequence, entries or -1, -1)
 
-    def extend(self, position: int, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
-        """Append a KV entry for each token and row of `hidden`. Only their keys and values are computed."""
+    def extend(self, entries: Entries) -> None:
+        """Append entries. Only their keys and values are computed."""
+        sequence, position, tokens, hidden = entries
         for first in range(0, len(tokens), MTP_CHUNK_TOKENS):
             chunk = slice(first, first + MTP_CHUNK_TOKENS)
-            self._decode(position + first, tokens[chunk], hidden[chunk], with_logits=0)
+            self._decode([Entries(sequence, position + first, tokens[chunk], hidden[chunk])], with_logits=0)
 
-    def predict(
-        self, position: int, token: int, hidden: NDArray[np.float32]
-    ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-        """Append a KV entry for `token`, and return the next token's logits and the head's hidden state, as rows."""
-        self._decode(position, [token], hidden, with_logits=1)
-        logits = ggml.copy_of_floats(lc.llama_get_logits(self._context), (1, self._vocab_size))
-        return logits, ggml.copy_of_floats(lc.llama_get_embeddings_nextn(self._context), hidden.shape)
+    def predict(self, rows: Sequence[Entries]) -> tuple[Floats, Floats]:
+        """Append equally many entries to each sequence. Returns the logits and the head's hidden state after each.
 
-    def _decode(self, position: int, tokens: Sequence[int], hidden: NDArray[np.float32], with_logits: int) -> None:
-        assert hidden.shape == (len(tokens), self._width)
+        The logits are valid until the next call.
+        """
+        self._decode(rows, with_logits=1)
+        logits = np.ctypeslib.as_array(lc.llama_get_logits(self._context), (len(rows), self._vocab_size))
+        return logits, ggml.copy_of_floats(lc.llama_get_embeddings_nextn(self._context), (len(rows), self._width))
+
+    def _decode(self, rows: Sequence[Entries], with_logits: int) -> None:
         self._batch.clear()
-        self._batch.add(0, position, list(tokens), with_logits)
+        for row in rows:
+            self._batch.add(row.sequence, row.position, list(row.tokens), with_logits)
+        hidden = np.concatenate([row.hidden for row in rows])
+        assert hidden.shape == (self._batch.size, self._width)
         self._batch.fields.embd = hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
         if lc.llama_decode(self._context, self._batch.fields):
-            raise failure(f"llama.cpp failed to compute the MTP head for {len(tokens)} tokens")
+            raise failure(f"llama.cpp failed to compute the MTP head for {self._batch.size} tokens")
         lc.llama_synchronize(self._context)
         check_results()
         self._hook.check()

@@ -25,7 +25,7 @@ from mlx_lm.models.cache import trim_prompt_cache
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import Sample, SampleInput
+from meshinfer.engine.interface import Sample, SampleInput, SerialHead
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.drafting.draft_model import shown_to
 from meshinfer.engine.mlx.drafting.draft_vocabulary import DraftVocabulary
@@ -50,7 +50,7 @@ More would need more memory than one of the model's prefill chunks.
 """
 
 
-class MlxMtpHead:
+class MlxMtpHead(SerialHead):
     """Drafts tokens with the MTP head in `layers`.
 
     The head hooks into the model of the last `stage` until `release` is called. `vocab_size` is the number of token
@@ -124,7 +124,8 @@ class MlxMtpHead:
         self._hidden = None
         self._restart(0)
 
-    def follow(self, tokens: Sequence[int]) -> None:
+    def follow(self, tokens: Sequence[int], session: int = 0) -> None:
+        del session
         hidden, self._latest = self._latest, None
         if hidden is None:
             return
