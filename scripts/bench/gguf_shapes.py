@@ -67,6 +67,7 @@ class Shape:
     """Centred weights and a large embedding, so that the token decides the routing. Otherwise all tokens share their experts."""
     table_rows: int = 0
     """The rows of Qwen 4's n-gram table. A model with a table also has hyper-connections and sparse attention."""
+    has_mtp: bool = False
     vocabulary: int = 0
     """SmolLM2's vocabulary is padded to this many tokens, so that the LM head and sampling cost what they do in the real model."""
 
@@ -101,11 +102,13 @@ WHOLE_DEPTH = {
 Several tokens share more experts than in the real model."""
 
 
-def whole_depth_gguf(name: str, layers: int = 0, experts: int = 0, kind: str = "Q4_K_M") -> Path:
+def whole_depth_gguf(name: str, layers: int = 0, experts: int = 0, kind: str = "Q4_K_M", *, mtp: bool = False) -> Path:
     """The file of one of `WHOLE_DEPTH`, with even routing, or with other `layers` or `experts`. The first call makes it."""
     usual = WHOLE_DEPTH[name]
-    shape = replace(usual, layers=layers or usual.layers, experts=experts or usual.experts, routes_evenly=True)
-    path = DIRECTORY / f"{name}-{shape.layers}-layers-{shape.experts}-experts.{kind}.gguf"
+    shape = replace(
+        usual, layers=layers or usual.layers, experts=experts or usual.experts, routes_evenly=True, has_mtp=mtp
+    )
+    path = DIRECTORY / f"{name}-{shape.layers}-layers-{shape.experts}-experts{'-mtp' * mtp}.{kind}.gguf"
     return path if path.exists() else write_gguf(path, shape, kind)
 
 
@@ -142,7 +145,7 @@ def write_gguf(path: Path, shape: Shape, kind: str = "Q4_K_M") -> Path:
         _add_qwen4_parts(writer, shape, types.usual)
     else:
         writer.add_tensor("output_norm.weight", np.ones(shape.hidden, np.float32))
-    for layer in range(shape.layers):
+    for layer in range(shape.layers + shape.has_mtp):
         _add_layer(writer, shape, layer, types)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
@@ -157,6 +160,8 @@ def _sizes(shape: Shape) -> dict[str, int]:
         "attention.head_count": shape.heads, "attention.head_count_kv": shape.kv_heads, "attention.key_length": shape.head_width,
         "attention.value_length": shape.head_width, "rope.dimension_count": shape.head_width,
     }  # fmt: skip
+    if shape.has_mtp:
+        sizes |= {"block_count": shape.layers + 1, "nextn_predict_layers": 1}
     if shape.experts:
         sizes |= {
             "expert_count": shape.experts,
@@ -182,7 +187,7 @@ def _add_layer(writer: Any, shape: Shape, layer: int, types: Mixture) -> None:
     qkv = 2 * LINEAR_HEADS * LINEAR_WIDTH + linear
     norms = () if shape.table_rows else ("attn_norm.weight", f"{'post_attention' if is_hybrid else 'ffn'}_norm.weight")
     ones: dict[str, Any] = dict.fromkeys(norms, shape.hidden)
-    if is_hybrid and (layer + 1) % INTERVAL:
+    if is_hybrid and (layer + 1) % INTERVAL and layer < shape.layers:
         matrices = {
             "attn_qkv": (qkv, shape.hidden),
             "attn_gate": (linear, shape.hidden),
@@ -196,6 +201,9 @@ def _add_layer(writer: Any, shape: Shape, layer: int, types: Mixture) -> None:
         matrices |= dict.fromkeys(("attn_k", "attn_v"), (shape.kv_heads * shape.head_width, shape.hidden))
         if is_hybrid or is_moe:
             ones |= dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), shape.head_width)
+    if layer == shape.layers:
+        matrices["nextn.eh_proj"] = shape.hidden, 2 * shape.hidden
+        ones |= dict.fromkeys((f"nextn.{each}.weight" for each in ("enorm", "hnorm", "shared_head_norm")), shape.hidden)
     for name, size in matrices.items():
         add_matrix(f"blk.{layer}.{name}.weight", *size, finer if name == "attn_v" else usual)
     for name, size in {

@@ -1,10 +1,11 @@
 """The main job at a GPU's speed: meshinfer from a fresh home, beside `llama-server`, both over HTTP.
 
-    python -m scripts.bench.gpu [--model hybrid-moe] [--parts one cable wifi failover] [--rounds 3] [--llama DIRECTORY]
+    python -m scripts.bench.gpu [--model hybrid-moe] [--parts one cable wifi failover drafts] [--rounds 3] [--llama DIRECTORY]
 
 It uses the GPU that llama.cpp finds, and otherwise an emulated one (`paced_gpu.c`), which only takes an RTX 5090's time.
 On a real GPU, `--llama` names a build of `llama-server` and `ggml-rpc-server` that can use it. All nodes share the one GPU.
-The part `wifi` needs root.
+The part `wifi` needs root. In the part `drafts`, the model has a random MTP head. Only the emulated GPU can make its
+drafts useful, at an assumed rate of acceptance.
 
 The sides take turns. The rival runs once for each set of `--flags`, and its best median counts in each row. meshinfer has no
 flags but the engine and the split, and is loaded anew for each long prompt, so that the growth of its KV pool counts.
@@ -25,11 +26,12 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
@@ -44,11 +46,12 @@ from tests.tools.real_agents.agent_group import AgentGroup, agent_group, get, in
 from tests.tools.real_agents.machines import OneMachine
 from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
-OURS = "meshinfer"
+OURS, EMULATED = "meshinfer", "An emulated RTX 5090"
 FLAGS = ("-ub 2048", "-ub 2048 -bs -cram 0")
 SAMPLING = {"temperature": 1.0, "top_k": 20, "top_p": 0.95, "min_p": 0.0}
 SHORT_TOKENS, ANSWER_TOKENS, TURN_TOKENS = 32, 256, 500
 CLIENTS, CLIENT_PROMPT_TOKENS, CLIENT_ANSWER_TOKENS = 8, 256, 128
+ACCEPTANCE, DRAFTING_CLIENTS = 0.8, 4
 WIFI = Radio(bits_per_second=300e6)
 
 Figures = dict[str, float]
@@ -94,11 +97,11 @@ def long(tokens: int, side: Side) -> Figures:
     return {f"prefill of {tokens:,}": prefill, f"decode at {tokens:,}": decode, f"next turn at {tokens:,}": turn}
 
 
-def crowd(side: Side) -> Figures:
-    prompts, began = [text(CLIENT_PROMPT_TOKENS) for _ in range(CLIENTS)], time.monotonic()
-    with ThreadPoolExecutor(CLIENTS) as threads:
-        list(threads.map(partial(side.stream, tokens=CLIENT_ANSWER_TOKENS), prompts))
-    return {f"{CLIENTS} clients": CLIENTS * CLIENT_ANSWER_TOKENS / (time.monotonic() - began)}
+def crowd(side: Side, clients: int = CLIENTS, tokens: int = CLIENT_ANSWER_TOKENS) -> Figures:
+    prompts, began = [text(CLIENT_PROMPT_TOKENS) for _ in range(clients)], time.monotonic()
+    with ThreadPoolExecutor(clients) as threads:
+        list(threads.map(partial(side.stream, tokens=tokens), prompts))
+    return {f"{clients} clients": clients * tokens / (time.monotonic() - began)}
 
 
 def race(
@@ -158,7 +161,7 @@ class Bench:
         self, title: str, machines: Callable[[Path], OneMachine], nodes: int, *jobs: Callable[[Side], Figures]
     ) -> None:
         programs = self.given.llama or assets.llama_cpp("llama-server", "ggml-rpc-server")
-        limits = self.limits() if nodes == 1 and self.given.flags else {}
+        limits = self.limits() if title == "one GPU" and self.given.flags else {}
         with self.mesh(machines, nodes) as group, ExitStack() as running:
             sides = {OURS: self.ours(group)}
             for flags in self.given.flags:
@@ -169,6 +172,20 @@ class Bench:
                     running.enter_context(llama_server(programs, self.file, words, group.machines, remote))
                 )
             race(title, sides, jobs, self.given.rounds, limits)
+
+    def drafts(self, *, is_emulated: bool) -> None:
+        file = whole_depth_gguf(self.given.model, experts=self.given.experts, mtp=True)
+        with_head = replace(self, file=file, model=assets.imported(file)[0])
+        with self.mesh(OneMachine, 1) as plain, with_head.mesh(OneMachine, 1) as drafting:
+            sides = {OURS: with_head.ours(drafting), "no head": self.ours(plain)}
+            race("useless drafts, beside meshinfer without a head", sides, [short], 3 * self.given.rounds, {})
+        if is_emulated:
+            rates = ",".join(f"{ACCEPTANCE**count:.3f}" for count in (1, 2, 3))
+            flags = [f"{each} --spec-type draft-mtp --spec-synth-rates {rates}" for each in self.given.flags]
+            with_head = replace(with_head, given=argparse.Namespace(**vars(self.given) | {"flags": flags}))
+            with patch.dict(os.environ, PACED_GPU_AGREEMENT=str(ACCEPTANCE**0.5)):
+                together = partial(crowd, clients=DRAFTING_CLIENTS, tokens=2 * ANSWER_TOKENS)
+                with_head.compare(f"drafts, {ACCEPTANCE:.0%} accepted", OneMachine, 1, short, together)
 
     def limits(self) -> Figures:
         command = sys.executable, "-m", "scripts.bench.gpu_limit", self.model, *map(str, self.given.tokens)
@@ -208,7 +225,7 @@ def find_gpu() -> dict[str, str]:
             Path(__file__).with_name("paced_gpu.c"), assets.ASSETS, "-O3", "-ffast-math", "-march=native"
         )
         os.environ |= {BACKEND_VARIABLE: str(library), "MESHINFER_CHECK_GPUS": "false"}
-        return find_gpu() | {"name": "An emulated RTX 5090"}
+        return find_gpu() | {"name": EMULATED}
     return found
 
 
@@ -217,7 +234,7 @@ def main() -> None:
     parser.add_argument("--model", default="hybrid-moe", choices=WHOLE_DEPTH)
     parser.add_argument("--experts", type=int, default=0, help="stored experts in each layer")
     parser.add_argument("--engine", default="llama", choices=("llama", "mlx"))
-    parser.add_argument("--parts", nargs="+", default=["one", "cable", "wifi", "failover"])
+    parser.add_argument("--parts", nargs="+", default=["one", "cable", "wifi", "failover", "drafts"])
     parser.add_argument("--tokens", nargs="+", type=int, default=[32_768, 100_000], help="of the long prompts")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--flags", nargs="*", default=FLAGS, help="of the rival; none: measure only meshinfer")
@@ -235,6 +252,8 @@ def main() -> None:
         bench.compare("two on a fast link", OneMachine, 2, short, partial(long, min(given.tokens) // 2))
     if "wifi" in given.parts:
         bench.compare("two on Wi-Fi", partial(WifiLaptops, radio=WIFI), 2, short, partial(long, min(given.tokens) // 2))
+    if "drafts" in given.parts and WHOLE_DEPTH[given.model].value_heads:
+        bench.drafts(is_emulated=gpu["name"] == EMULATED)
     for turn in ("a later", "the first") if "failover" in given.parts else ():
         found = [bench.failover(is_first_turn=turn == "the first") for _ in range(given.rounds)]
         pauses, predictions = map(spread, zip(*found, strict=True))

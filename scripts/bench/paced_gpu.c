@@ -38,8 +38,12 @@ static void synchronize(ggml_backend_t _) {
 static void fill_with_noise(struct ggml_tensor *node) {
     for (int index = noise[0] ? 2 * NOISE : 0; index < 2 * NOISE; index++)
         for (int term = 0; term < 4; term++) noise[index] += 4.0f * rand() / RAND_MAX - 2;
-    for (int64_t done = 0, count = ggml_nelements(node); done < count; done += NOISE)
-        memcpy((float *)node->data + done, noise + rand() % NOISE, 4 * MIN(count - done, NOISE));
+    // This share of all rows are the same, so that a draft token is accepted with its square.
+    double usual = getenv("PACED_GPU_AGREEMENT") ? atof(getenv("PACED_GPU_AGREEMENT")) : 0;
+    for (int64_t row = 0; row < ggml_nrows(node); row++) {
+        int first = rand() < usual * RAND_MAX ? 0 : rand() % NOISE;
+        memcpy((float *)node->data + row * node->ne[0], noise + first, 4 * MIN(node->ne[0], NOISE));
+    }
 }
 
 // Only the maximum of each window, which also stands in for the mean. The CPU's own kernel takes longer than a step.
