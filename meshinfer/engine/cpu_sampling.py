@@ -18,6 +18,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import lru_cache
 
 import numpy as np
@@ -80,13 +81,16 @@ def sample_with(
 
 
 def draft_sample(row: Row, given: SampleInput) -> Sample:
-    """Sample a draft token, with an estimate of its log-probability. Raises as `sample_rows` does.
+    """Sample a draft token, with an estimate of its log-probability if that is wanted. Raises as `sample_rows` does.
 
     The exact value takes a millisecond for 248,000 logits. Of each unlikely block, only the maximum is counted.
     """
     maxima = _block_maxima(row)
-    if (token := RowSampler(given, len(row)).pick(row, maxima)) < 0:
+    plain = replace(given, sampling=replace(given.sampling, top_logprobs=-1)) if given.wants_logprobs else given
+    if (token := RowSampler(plain, len(row)).pick(row, maxima)) < 0:
         raise not_numbers([0])
+    if not given.wants_logprobs:
+        return Sample(token)
     highest, blocks = maxima.max(), _best_blocks(maxima, _COUNTED_BLOCKS)
     maxima[blocks] = -np.inf
     total = np.exp(np.append(_logits_of(row, blocks, ()), maxima) - highest).sum()
@@ -269,8 +273,14 @@ class RowSampler:
         blocks = maxima.argmax(keepdims=True) if takes_likeliest else _candidate_blocks(given.sampling, maxima, noise)
         weights = logits = _logits_of(row, blocks, stops)
         if not takes_likeliest:
-            weights = np.zeros_like(logits)
-            weigh(given.sampling, given.index, logits.reshape(-1), weights.reshape(-1))
+            weights, settings = np.zeros_like(logits), given.sampling
+            if settings.top_k == len(blocks) and not settings.top_n_sigma:
+                # The maxima are k different tokens, so the top k are no smaller than the least. That leaves a few dozen.
+                places = (logits.reshape(-1) >= maxima[blocks].min()).nonzero()[0]
+                weigh(settings, given.index, logits.take(places), few := np.empty(len(places), np.float32))
+                weights.put(places, few)
+            else:
+                weigh(settings, given.index, logits.reshape(-1), weights.reshape(-1))
         if noise is None:
             place, within = divmod(int(weights.argmax()), BLOCK)
             return int(blocks[place]) * BLOCK + within

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import pkgutil
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from meshinfer.base.errors import BadInput
@@ -723,7 +723,7 @@ class MtpHead(Protocol):
         ...
 
     def draft(self, requests: Sequence[DraftRequest]) -> list[list[Sample]]:
-        """Propose draft tokens for sessions of the latest step, each with the head's log-probability."""
+        """Propose draft tokens for sessions of the latest step."""
         ...
 
 
@@ -734,7 +734,7 @@ class SerialHead(MtpHead):
         return [self._draft_one(each) for each in requests]
 
     def _draft_one(self, request: DraftRequest) -> list[Sample]:
-        sampling, first, samples = replace(request.sampling, top_logprobs=0), request.prompt_tokens, list[Sample]()
+        sampling, first, samples = request.sampling, request.prompt_tokens, list[Sample]()
         self.propose(
             request.tokens(),
             request.most,

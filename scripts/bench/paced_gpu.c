@@ -10,8 +10,9 @@
 #include "emulated_gpu.h"
 
 enum { NOISE = 1 << 20, TINY_BYTES = 8 << 20, TINY_CONTEXT = 4096, PAGE_BYTES = 4096 };
-// In bytes or operations per second. They give llama.cpp's published rates for Qwen3.6-35B-A3B on that GPU.
-static const double WEIGHT_RATE = 480e9, PRODUCT_RATE = 42e12, KV_RATE = 1400e9, ATTENTION_RATE = 150e12;
+// In bytes, operations or nodes per second. They give llama.cpp's published rates for Qwen3.6-35B-A3B on that GPU.
+static const double WEIGHT_RATE = 1500e9, PRODUCT_RATE = 43e12, KV_RATE = 1400e9, ATTENTION_RATE = 150e12;
+static const double NODE_RATE = 0.94e6;  // each kernel has a fixed cost, which is most of a decode step
 static const double UPLOAD_RATE = 25e9;  // PCIe 4.0 with 16 lanes
 static double busy_until;
 static float noise[2 * NOISE];
@@ -58,11 +59,12 @@ static void pool(struct ggml_tensor *node) {
 }
 
 static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *graph) {
-    double began = MAX(now(), busy_until), bytes = 0, operations = 0, attention = 0, context = 0;
+    double began = MAX(now(), busy_until), bytes = 0, operations = 0, attention = 0, context = 0, nodes = 0;
     int sampling = graph->n_nodes;  // the first node after the logits
     for (int index = 0; index < graph->n_nodes; index++) {
         struct ggml_tensor *node = graph->nodes[index], *first = node->src[0];
-        if (!ggml_nelements(node)) continue;
+        if (!ggml_nelements(node) || ggml_op_is_empty(node->op)) continue;
+        nodes += index < sampling;
         if (node->op == GGML_OP_MUL_MAT || node->op == GGML_OP_MUL_MAT_ID) {
             double share = node->op == GGML_OP_MUL_MAT ? 1 : (double)node->ne[1] * node->ne[2] / first->ne[2];
             bytes += ggml_nbytes(first) * MIN(share, 1);
@@ -76,7 +78,7 @@ static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *grap
         }
     }
     if (bytes < TINY_BYTES && context < TINY_CONTEXT) return compute_on_cpu(backend, graph, 0, graph->n_nodes);
-    busy_until = began + MAX(bytes / WEIGHT_RATE, operations / PRODUCT_RATE) + attention;
+    busy_until = began + nodes / NODE_RATE + MAX(bytes / WEIGHT_RATE, operations / PRODUCT_RATE) + attention;
     for (int index = 0; index < graph->n_nodes; index++) {
         struct ggml_tensor *node = graph->nodes[index];
         if (index >= sampling && node->op == GGML_OP_POOL_2D) pool(node);

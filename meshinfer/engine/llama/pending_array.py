@@ -34,6 +34,10 @@ class PendingArray:
         self.shape, self._fetch, self._is_view = shape, fetch, is_view
         self._results: Results | None = None
 
+    @property
+    def is_read(self) -> bool:
+        return self._results is not None
+
     def read(self) -> Results:
         """The results without a copy. They are valid until the next step is submitted."""
         self._results = self._results or self._fetch()
@@ -58,6 +62,10 @@ class PendingArray:
 class _Slice(PendingArray):
     def __init__(self, whole: PendingArray, key: Any) -> None:
         self._whole, self._key, self.shape = whole, key, np.broadcast_to(0, whole.shape)[key].shape
+
+    @property
+    def is_read(self) -> bool:
+        return self._whole.is_read
 
     def read(self) -> Results:
         values, maxima = self._whole.read()
@@ -84,6 +92,8 @@ class LlamaSampler:
         samplers = [RowSampler(each, size) for each in inputs]
         if not isinstance(logits, PendingArray):
             return sample_with(samplers, logits, None, go_on)
+        if logits.is_read:  # a later position of a speculative step
+            return sample_with(samplers, *logits.read(), go_on)
         if self._waited_seconds > _REHEARSAL_SECONDS and not inputs[0].reads_all_logits:
             samplers[0].pick(*_random_logits(size))
         began = time.perf_counter()

@@ -117,6 +117,10 @@ class PendingSteps:
         self._steps.append(pending)
         return pending
 
+    def ran_ahead(self) -> None:
+        """Time the latest step from the previous reply, because it was submitted before it was issued."""
+        self._steps[-1].issued_at = self._answered_at
+
     def sent(self, now: float) -> None:
         """Record that the first stage has finished its oldest step. With only one stage, `answered` does that."""
         self._sent = min(self._sent + 1, self._issued)

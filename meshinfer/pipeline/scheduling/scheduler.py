@@ -217,7 +217,9 @@ class Scheduler:
     def next_action(self) -> SchedulerAction | None:
         """The next action for the runner's main loop, or None if there is nothing to do."""
         if ahead := self._batches.ahead():
-            return self._decode_step(ahead, self._admission.free_tokens())
+            step = self._decode_step(ahead, self._admission.free_tokens())
+            self._pending.ran_ahead()
+            return step
         if restore := self._uncollected:
             self._uncollected = None
             # Collect the results of the disk reads first, because any other step could end their session.
@@ -535,7 +537,8 @@ class Scheduler:
             )
         if max(token.token_id for token in answer.tokens) >= self._stage.vocab_size:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stage.vocab_size}")
-        is_typical, is_alone = pending.is_decode and pending.tells_time, self._batches.only is not None
+        is_typical = pending.is_decode and pending.tells_time and not self.drafts.is_warming_up(pending)
+        is_alone = self._batches.only is not None
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
         if seconds is not None and is_alone:
             after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)

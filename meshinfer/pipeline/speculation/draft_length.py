@@ -40,6 +40,11 @@ _CORRECTING_STEPS = 8
 
 CPU load can inflate that estimate. If prompt lookup ran fewer steps while drafting was paused, the estimate is reset.
 """
+_PATIENT_STEPS = {False: 1, True: 6}
+"""Drafts of a fixed length go on for so many steps that seem too slow, by whether any token was accepted.
+
+A pause costs two new graphs, and a few of a GPU's short steps say little about times or acceptance.
+"""
 _REMEMBERED = 9
 """Number of recent drafting times whose median is used as the estimate."""
 _WEIGHT = 0.95
@@ -60,11 +65,12 @@ _LEARNING_RATE = 0.04
 class DraftLength:
     """Chooses the draft length from the measured step times, drafting times and acceptance rate.
 
-    The caller records the pipeline's steps in `times`, which prompt lookup shares.
+    The caller records the pipeline's steps in `times`, which prompt lookup shares. With `fixed`, drafts have that many
+    tokens or none: llama.cpp builds a new graph for each change of the length, which takes as long as a GPU's step.
     """
 
-    def __init__(self, times: StepTimes) -> None:
-        self._times = times
+    def __init__(self, times: StepTimes, fixed: int = 0) -> None:
+        self._times, self._fixed = times, fixed
         self._paused_after: int | None = None
         """The count of speculative steps at the moment when drafting was paused. None once drafting is tried again."""
         self._drafted = deque([0.0], maxlen=_REMEMBERED)
@@ -76,6 +82,8 @@ class DraftLength:
         self._next_pause, self._pause_left = FIRST_PAUSE_TOKENS, 0
         self._steps = 0
         """Speculative steps since the latest pause."""
+        self._doubts, self._has_gained = 0, False
+        """For how many steps in a row drafting has seemed too slow, and whether a token was accepted since the pause."""
         self._position: int | None = None
         self._by_confidence = list(_USUAL_BY_CONFIDENCE)
         self._has_confidences = False
@@ -118,14 +126,14 @@ class DraftLength:
         """Record that `right` of `guesses` draft tokens were accepted. Tokens after a rejection are ignored."""
         self._accepted = _WEIGHT * self._accepted + right
         self._verified = _WEIGHT * self._verified + min(right + 1, guesses)
-        self._steps += 1
+        self._steps, self._has_gained = self._steps + 1, self._has_gained or right > 0
         for index, confidence in enumerate(confidences[: min(right + 1, guesses)]):
             kind, self._has_confidences = bisect(_CONFIDENCES, confidence), True
             self._by_confidence[kind] += _LEARNING_RATE * ((index < right) - self._by_confidence[kind])
 
     def speedup(self, drafted: int | None = None, confidences: Sequence[float] = ()) -> float:
         """The next step's expected speedup with an existing draft of `drafted` tokens, or with a new one if None."""
-        if drafted is None:
+        if drafted is None or (drafted and self._fixed):
             return self._best()[1]
         return self._times.best_length(self._rates(confidences) or [self._accepted / self._verified] * drafted)[1]
 
@@ -135,7 +143,7 @@ class DraftLength:
         A drafter that `stops_early` at low confidence may go well beyond `usual`. Any other drafter gets at most one
         more token, because it always drafts up to the limit.
         """
-        if not (usual and self._has_confidences):
+        if self._fixed or not (usual and self._has_confidences):
             return usual
         return min(self._most, MOST_DRAFTED if stops_early else usual + 1)
 
@@ -153,6 +161,8 @@ class DraftLength:
 
     def worth_verifying(self, confidences: Sequence[float]) -> int:
         """How many of the drafted tokens to verify. At least 1, because returning to plain decoding costs time too."""
+        if self._fixed:
+            return len(confidences)
         speedup, reached = self._best()[1], list(accumulate(self._rates(confidences), mul))
         return max(
             range(1, len(reached) + 1),
@@ -169,7 +179,11 @@ class DraftLength:
         if self._paused_after is not None and self._times.speculative_steps < self._paused_after + _CORRECTING_STEPS:
             self._times.forget_costs()
         self._paused_after = None
-        if not (best := self._best()[0]):
+        best = self._best()[0]
+        self._doubts = 0 if best else self._doubts + 1
+        if self._fixed and self._doubts <= _PATIENT_STEPS[self._has_gained]:
+            return self._fixed
+        if not best:
             self.pause()
         return best
 
@@ -177,7 +191,7 @@ class DraftLength:
         """Pause drafting for a number of tokens that grows with each further pause, and reset the acceptance rate."""
         self._pause_left = FIRST_PAUSE_TOKENS if self._steps >= _PROVEN_STEPS else self._next_pause
         self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
-        self._paused_after = self._times.speculative_steps
+        self._paused_after, self._doubts, self._has_gained = self._times.speculative_steps, 0, False
         self._drafted.clear()
         self._assume(_DOUBTED_TOKENS)
 
@@ -186,7 +200,7 @@ class DraftLength:
 
     @property
     def _most(self) -> int:
-        return min(MOST_DRAFTED, 2 + self._steps) if self._drafted else 1
+        return self._fixed or (min(MOST_DRAFTED, 2 + self._steps) if self._drafted else 1)
 
     @property
     def _token_cost(self) -> float:
@@ -200,7 +214,7 @@ class DraftLength:
         # Require a speedup of LEAST_GAIN only to start drafting. Once it runs, any speedup suffices, or noise in the
         # acceptance rate would keep pausing it.
         least_gain = 1.0 if self._steps else LEAST_GAIN
-        return self._times.best_length(acceptance, self._token_cost, least_gain=least_gain)
+        return self._times.best_length(acceptance, self._token_cost, least_gain=least_gain, shortest=self._fixed)
 
     def _assume(self, tokens: float, acceptance: float = _USUAL_ACCEPTANCE) -> None:
         self._accepted, self._verified = acceptance * tokens, tokens

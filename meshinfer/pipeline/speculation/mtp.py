@@ -9,7 +9,7 @@ The head needs the final hidden states, so it runs on the last stage. Its draft 
 The first stage chooses the number of draft tokens from measured times, as for a draft model
 (`pipeline.speculation.draft_length`). It then uses the head's confidence in each token to decide how many to verify.
 
-On GPUs, up to `MTP_SESSIONS` sessions draft at once. Each size of batch has its own estimates.
+With llama.cpp on GPUs, drafts have a fixed length, and up to `MTP_SESSIONS` sessions draft at once. Each size of batch has its own estimates.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import DraftRequest, MtpHead
@@ -32,6 +31,9 @@ from meshinfer.wire.images import with_placeholders
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import HeadDraft, StepAnswer, StepControl
 
+_COLD_STEPS = 2
+"""On a GPU, the first speculative step builds a graph, and the second captures it."""
+
 
 @dataclass(slots=True)
 class _Pace:
@@ -40,6 +42,8 @@ class _Pace:
     times: StepTimes
     length: DraftLength
     steps: int = 0
+    drafted_steps: int = 0
+    """How many of the latest steps in a row had the head's draft tokens."""
 
 
 class HeadDrafting(DraftSource):
@@ -53,7 +57,7 @@ class HeadDrafting(DraftSource):
     def __init__(self, vocab_size: int, times: StepTimes, parallel_drafts: int = 0) -> None:
         self._vocab_size, self._parallel_drafts = vocab_size, parallel_drafts
         self.most_sessions = MTP_SESSIONS if parallel_drafts else 1
-        self._alone = self._latest = _Pace(times, DraftLength(times))
+        self._alone = self._latest = _Pace(times, DraftLength(times, parallel_drafts))
         self._paces = {(1, 1): self._alone}
         """By the numbers of rows and of running sessions."""
         self._running = self._session = 0
@@ -66,6 +70,10 @@ class HeadDrafting(DraftSource):
     def is_pausing(self) -> bool:
         return self._latest.length.is_pausing
 
+    def is_warming_up(self, step: PendingStep) -> bool:
+        is_drafted = self._parallel_drafts and step.control.has_draft_tokens and step.sessions[0] in self._in_flight
+        return bool(is_drafted) and self._pace(len(step.sessions)).drafted_steps < _COLD_STEPS
+
     def speedup(self) -> float:
         draft = self._proposed.get(self._session) or HeadDraft(0, (), ())
         return self._alone.length.speedup(len(draft.tokens), draft.confidences)
@@ -73,7 +81,7 @@ class HeadDrafting(DraftSource):
     def _pace(self, rows: int) -> _Pace:
         key = rows, max(rows, self._running)
         if key not in self._paces:
-            self._paces[key] = _Pace(times := StepTimes(), DraftLength(times))
+            self._paces[key] = _Pace(times := StepTimes(), DraftLength(times, self._parallel_drafts))
         return self._paces[key]
 
     def prepare(self, control: StepControl, known_tokens: int, running: int = 1) -> StepControl:
@@ -89,9 +97,7 @@ class HeadDrafting(DraftSource):
         self._latest = pace = self._pace(len(control.rows))
         pace.steps += 1
         wanted = pace.length.limit(pace.length.next(known_tokens if running == 1 else pace.steps), stops_early=False)
-        return replace(
-            control, feeds_head=True, wanted_drafts=wanted if running == 1 else min(wanted, self._parallel_drafts)
-        )
+        return replace(control, feeds_head=True, wanted_drafts=wanted)
 
     def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
         del record, tokens
@@ -105,8 +111,7 @@ class HeadDrafting(DraftSource):
         if len(drafts) < len(sessions):
             return ()
         self._in_flight.update(sessions)
-        means = [*map(fmean, zip(*(each.confidences for each in drafts), strict=False))][: self._parallel_drafts]
-        count = self._pace(len(sessions)).length.worth_verifying(means)
+        count = min(len(each.tokens) for each in drafts)
         return [each.tokens[:count] for each in drafts]
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
@@ -127,6 +132,7 @@ class HeadDrafting(DraftSource):
                 raise ProtocolError(f"{len(draft.confidences)} confidences", expected="one for each draft token")
         if seconds is not None and pace is not self._alone:
             pace.times.observe(control.rows[0][2] - 1, seconds, after_rollback=False)
+        pace.drafted_steps = (pace.drafted_steps + 1) * (step.sessions[0] in self._in_flight)
         for session in step.sessions:
             draft = self._proposed.pop(session, None)
             # Do not update the acceptance rate while drafting is paused, because the pause has just reset that rate.
@@ -161,7 +167,9 @@ def _drafted_by(
             continue
         head.follow(text := with_placeholders(trace.tokens, trace.images), session)
         if control.wanted_drafts and (sampled := answer.tokens_of(session)) and (start := last_stage.start_of(session)):
-            accepted, sampling = position + len(sampled), replace(start.sampling, top_logprobs=-1)
+            # Confidences choose a draft's length, unless that is fixed.
+            sampling = replace(start.sampling, top_logprobs=-1 if stage.parallel_drafts else 0)
+            accepted = position + len(sampled)
             most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - accepted - 2)
             rest = most, sampling, start.prompt_tokens - start.emitted, start.stop_token_ids
             requests += [DraftRequest(session, text, accepted, sampled[-1], *rest)] * (most > 0)

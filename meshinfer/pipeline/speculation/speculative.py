@@ -100,6 +100,11 @@ class DraftSource:
         """Whether the next call of `read` would draft further tokens beyond the draft that is being verified."""
         return False
 
+    def is_warming_up(self, step: PendingStep) -> bool:
+        """Whether this step was slowed by the start of drafting, and so says nothing about the steps after it."""
+        del step
+        return False
+
     def speedup(self) -> float:
         """The expected speedup of the next decode step if it uses this draft model or MTP head."""
         return 1.0

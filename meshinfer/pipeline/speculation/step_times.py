@@ -106,7 +106,12 @@ class StepTimes:
         return max(1.0, verifying) * (1 + rollbacks * max(0.0, self._factors[_ROLLBACK] - 1))
 
     def best_length(
-        self, acceptance: Sequence[float], each: float = 0.0, once: float = 0.0, least_gain: float = LEAST_GAIN
+        self,
+        acceptance: Sequence[float],
+        each: float = 0.0,
+        once: float = 0.0,
+        least_gain: float = LEAST_GAIN,
+        shortest: int = 1,
     ) -> tuple[int, float]:
         """The fastest number of draft tokens and its speedup; (0, 1) if no speedup exceeds `least_gain`.
 
@@ -118,7 +123,7 @@ class StepTimes:
             reached *= probability
             tokens += reached
             speedup = tokens / (self.cost(count, 1 - reached) + count * each + once)
-            if speedup > max(best[1], least_gain):
+            if speedup > max(best[1], least_gain) and count >= shortest:
                 best = count, speedup
         return best
 

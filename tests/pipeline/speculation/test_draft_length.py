@@ -16,15 +16,18 @@ def dense(draft_tokens: int) -> float:
     return max(1 + 0.06 * draft_tokens, 0.27 * (1 + draft_tokens))
 
 
-def speedup(acceptance: float, each: float, cost: Callable[[int], float], answer_tokens: int, seed: int) -> float:
+def speedup(
+    acceptance: float, each: float, cost: Callable[[int], float], answer_tokens: int, seed: int, fixed: int = 0
+) -> float:
     """Of 1,000 tokens. `each` draft token and a step's `cost` are in plain steps. The first draft compiles kernels."""
-    length, rng = DraftLength(times := StepTimes()), random.Random(seed)
+    length, rng = DraftLength(times := StepTimes(), fixed), random.Random(seed)
     tokens, steps, compiling = 0, 0.0, 2.0
     while tokens < 1000:
         length.begin()
         position, plain, is_rejected = 0, rng.choice((0.03, 0.1)), False
         while position < answer_tokens:
             count = length.next(position)
+            assert not fixed or count in (0, fixed)
             accepted = next((n for n in range(count) if rng.random() >= acceptance), count)
             seconds = plain * cost(count) * rng.lognormvariate(0, 0.15) + 0.2 * (rng.random() < 0.03)
             if count:
@@ -145,3 +148,10 @@ def test_a_pause_after_a_busy_moment_is_not_repeated():
     length.drafted(1, 0.9)  # it has captured its graph again
     length.checked(1, 1)
     assert length.next(FIRST_PAUSE_TOKENS + 2) > 0
+
+
+@pytest.mark.parametrize(("acceptance", "least"), [(0.8, 1.2), (0.0, 0.97)])
+def test_drafts_of_a_fixed_length_are_used_if_they_pay(acceptance: float, least: float):
+    """With a GPU's costs for a mixture of experts."""
+    found = [speedup(acceptance, 0.2, lambda count: 1 + 0.2 * count, 256, seed, fixed=3) for seed in range(9)]
+    assert statistics.median(found) >= least
