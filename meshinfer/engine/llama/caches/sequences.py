@@ -26,7 +26,7 @@ from meshinfer.engine.llama.library import failure
 from meshinfer.engine.llama.range_context import ImageBatch, Logits
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
 class StateSnapshot:
     """The recurrent states and sliding windows of a sequence. Implements `engine.interface.Snapshot`."""
 
@@ -60,6 +60,8 @@ class KvSequence:
     parked: _Parked | None = None
     is_attached: bool = False
     used_at: int = 0
+    current: weakref.ref[StateSnapshot] | None = None
+    """A snapshot since which the cache has not changed."""
 
     @property
     def lowest(self) -> int:
@@ -190,7 +192,7 @@ class SequenceTable:
         """Load `caches` into the context, and free enough cells for `tokens` more tokens."""
         now = next(self._clock)
         for cache in caches:
-            cache.used_at = now
+            cache.used_at, cache.current = now, None
             self.drop_padding(cache)
             if cache.seq_id is None:
                 self._load(cache, caches)
@@ -198,6 +200,7 @@ class SequenceTable:
 
     def go_back(self, cache: KvSequence, length: int, snapshot: StateSnapshot | None = None) -> None:
         """Truncate a cache to `length`. Recurrent states and sliding windows are restored from `snapshot`, if given."""
+        cache.current = None
         if not length:
             self._release(cache)
             cache.parked = None
@@ -232,7 +235,9 @@ class SequenceTable:
     def snapshot(self, cache: KvSequence) -> StateSnapshot:
         self.prepare([cache], 0)
         assert cache.seq_id is not None
-        return StateSnapshot(cache.length, self.context.save(cache.seq_id, only_state=True))
+        snapshot = StateSnapshot(cache.length, self.context.save(cache.seq_id, only_state=True))
+        cache.current = weakref.ref(snapshot)
+        return snapshot
 
     def saved_range(self, cache: KvSequence, start: int, end: int) -> State:
         """Serialise at least the positions `[start, end)` of a cache, without moving any cache or marking it used."""
@@ -249,6 +254,8 @@ class SequenceTable:
         """
         if parked := cache.parked:
             return (parked.snapshot.state, True) if parked.snapshot else (parked.state, False)
+        if snapshot := cache.current and cache.current():  # a second copy would stop a GPU for 20 ms
+            return snapshot.state, True
         assert cache.seq_id is not None
         self.drop_padding(cache)
         return self.context.save(cache.seq_id, only_state=True), True
