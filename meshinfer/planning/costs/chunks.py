@@ -29,6 +29,8 @@ LARGEST_CHUNK_TOKENS = 4096
 """The largest prefill chunk. Its buffers take about 2 GB on each device for gpt-oss-120b."""
 _EXPERT_TOKENS = 32
 """Target number of tokens per expert in a prefill chunk. With only 8, the CPU kernels take 1.3 to 1.9 times as long."""
+_GPU_CHUNK_TOKENS = 2048
+"""On GPUs, llama.cpp prefills a mixture of experts about 1.5 times as fast with such chunks as with 512 tokens."""
 _MEMORY_SHARE = 1 / 8
 """Fraction by which larger prefill chunks may raise a placement's memory. No limit if experts are copied to a GPU.
 
@@ -137,6 +139,8 @@ def with_best_chunk(card: ModelCard, placement: Placement, nodes: Sequence[NodeC
         # Use at least the size that suits the experts: a low assumed speed must not keep chunks small permanently.
         expected = expected_chunk_tokens(card, placement, nodes, LARGEST_CHUNK_TOKENS)
         tokens = max(expected, chunk_cost(card, placement, nodes).full_tokens)
+        if all(seat.offload.uses_only_gpus(seat.layers) for seat in placement.seats):
+            tokens = max(tokens, _GPU_CHUNK_TOKENS)
         most_bytes = math.inf if uploads_experts(placement) else (1 + _MEMORY_SHARE) * need(PREFILL_CHUNK_TOKENS)
         while tokens > PREFILL_CHUNK_TOKENS and need(tokens) > most_bytes:
             tokens //= 2
