@@ -41,7 +41,7 @@ from meshinfer.placement.planner_service import PlannerService
 from meshinfer.placement.remembered_placements import ChosenPlacements
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.capacity.pool_sizes import context_limit, longest_context, pool_sizes
-from meshinfer.planning.capacity.room import grown
+from meshinfer.planning.capacity.room import grown, grown_ahead
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.companions.auto_draft import beside_draft
 from meshinfer.planning.costs.chunks import with_usual_chunk
@@ -280,22 +280,26 @@ class PoolGrowth:
         node, old = self._this_node, instance.placement
         with suppress(UnknownModel, PeerLost):
             card = await node.with_draft(card, old.draft)
-        cards = [
-            each.with_freed(instance.instance_id) for each in node.mesh.topology().nodes if each.node_id in old.node_ids
-        ]
+        present = [each for each in node.mesh.topology().nodes if each.node_id in old.node_ids]
+        cards, chunk_tokens = (
+            [each.with_freed(instance.instance_id) for each in present],
+            node.settings.prefill_chunk_tokens,
+        )
         if not asks or len(cards) < len(old.node_ids):
             return asks
         if not is_needed:
             cards = [beside_draft(each, old) for each in cards]
         first, usual = asks[0], min(old.snapshots, USUAL_SNAPSHOTS)
+        tokens = first.workload.pool_tokens
+        if first.least_pool_tokens > old.pool_tokens:
+            ahead = await node.in_thread(partial(grown_ahead, old, instance.instance_id, present, card, chunk_tokens))
+            tokens = max(tokens, ahead.pool_tokens)
         halves = (old.chunk_tokens >> count for count in (1, 2))
         poorer = [replace(old, chunk_tokens=tokens) for tokens in halves if tokens > PREFILL_CHUNK_TOKENS]
         poorer += [replace(with_usual_chunk(old), snapshots=count) for count in range(usual, -1, -1)]
         for variant in [old, *poorer] if is_needed else [old]:
             kept = replace(variant, channel=DIRECT)
-            largest: Placement = await node.in_thread(
-                partial(grown, kept, first.workload.pool_tokens, cards, card, node.settings.prefill_chunk_tokens)
-            )
+            largest: Placement = await node.in_thread(partial(grown, kept, tokens, cards, card, chunk_tokens))
             if largest.pool_tokens >= first.least_pool_tokens:
                 workload = replace(first.workload, context_tokens=largest.context_tokens)
                 smaller = (each for each in asks if each.workload.pool_tokens < largest.pool_tokens)

@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from meshinfer.base.ids import InstanceId
+from meshinfer.planning.capacity.memory import with_usable
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, context_limit, with_pool
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.costs.chunks import uploads_experts, with_usual_chunk
@@ -64,6 +66,26 @@ def grown(
 
     index = 0 if contexts and fits(contexts[0]) else bisect_left(contexts, True, key=fits)
     return replace(kept, context_tokens=contexts[index]) if index < len(contexts) else placement
+
+
+def grown_ahead(
+    placement: Placement, instance_id: InstanceId, nodes: Sequence[NodeCard], card: ModelCard, chunk_tokens: int
+) -> Placement:
+    """Grow a running placement's pool on discrete GPUs towards `AMPLE_TOKENS`, in at most half of their free memory.
+
+    llama.cpp moves a growing KV cache through the RAM, which stops the model for seconds at 64,000 tokens. So the pool
+    takes this step while the cache is still small.
+    """
+    by_id = {node.node_id: node for node in nodes}
+    devices = (by_id[seat.node_id].device(each.device_id) for seat in placement.seats for each in seat.offload.gpus)
+    on_gpus = all(seat.offload.uses_only_gpus(seat.layers) for seat in placement.seats)
+    if not (on_gpus and all(each and not each.shares_ram for each in devices)):
+        return placement
+
+    def halved(node: NodeCard) -> NodeCard:
+        return with_usable(node.with_freed(instance_id), lambda pool, usable: usable - node.free_bytes(pool) // 2)
+
+    return grown(placement, AMPLE_TOKENS, [*map(halved, nodes)], card, chunk_tokens)
 
 
 def room_tokens(query: PlanQuery, placement: Placement, most: int) -> int:

@@ -16,6 +16,7 @@ from meshinfer.extras.simulator.cards import model_card
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
+from meshinfer.planning.capacity.room import AMPLE_TOKENS
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
@@ -46,6 +47,26 @@ def test_a_growing_pool_moves_layers_from_the_gpu_to_the_ram() -> None:
         assert placement(node).seats[0].offload.gpu_layers == 3
 
     simulate(cluster_of(ONLY_LLAMA, with_gpu), scenario, 1)
+
+
+@pytest.mark.parametrize(
+    ("vram_bytes", "least", "most"), [(8 * GIB, AMPLE_TOKENS, AMPLE_TOKENS), (GIB, 16_000, 64_000)]
+)
+def test_a_pool_on_a_gpu_grows_only_once_if_half_its_free_memory_allows(vram_bytes: int, least: int, most: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        assert await answers(cluster, node, 100, 3)
+        assert await answers(cluster, node, 1200, 3)
+        assert least <= placement(node).pool_tokens <= most
+
+    model = replace(ONLY_LLAMA, max_context_tokens=262_144)
+    simulate(
+        cluster_of(
+            model, lambda card: with_llama(replace(card, memory_usable_bytes=8 * GIB), cpu(8 * GIB), gpu(0, vram_bytes))
+        ),
+        scenario,
+        1,
+    )
 
 
 def test_an_idle_model_is_evicted_for_its_vram() -> None:
