@@ -64,7 +64,7 @@ static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *grap
     for (int index = 0; index < graph->n_nodes; index++) {
         struct ggml_tensor *node = graph->nodes[index], *first = node->src[0];
         if (!ggml_nelements(node) || ggml_op_is_empty(node->op)) continue;
-        nodes += index < sampling;
+        nodes++;
         if (node->op == GGML_OP_MUL_MAT || node->op == GGML_OP_MUL_MAT_ID) {
             double share = node->op == GGML_OP_MUL_MAT ? 1 : (double)node->ne[1] * node->ne[2] / first->ne[2];
             bytes += ggml_nbytes(first) * MIN(share, 1);
