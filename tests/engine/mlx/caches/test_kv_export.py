@@ -17,6 +17,7 @@ from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.stage import Stage
 from meshinfer.engine.mlx.stepping import MlxStage
 from meshinfer.engine.mlx.steps.captured_steps import _CapturedStep
+from meshinfer.pipeline.scheduling.scheduler import Scheduler
 from meshinfer.prefix_cache.blocks import BlockNames, KvBlock
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.records import Sampling
@@ -126,8 +127,12 @@ def test_blocks_of_a_whole_model_serve_stages_with_shadows_and_the_reverse(name:
 @on_a_cpu
 @pytest.mark.parametrize("gpu", [False, True])
 @pytest.mark.parametrize("name", slow_except(["llama", *FAMILIES], ["gemma3_text"]))
-def test_a_row_of_a_batch_is_exported_at_every_step_without_changing_a_token(name: str, gpu: bool):
+def test_a_row_of_a_batch_is_exported_at_every_step_without_changing_a_token(
+    name: str, gpu: bool, monkeypatch: pytest.MonkeyPatch
+):
     expected = Instance(name, [gpu]).run(*RECORDS)
+    # End each turn where the block writer exports: the next step is submitted ahead, but not issued yet.
+    monkeypatch.setattr(Scheduler, "is_ahead", False)
     instance, target = Instance(name, [gpu]), FragilePipeline(name, is_whole=True)
     (stepper,), short, was_ahead = instance.steppers, RECORDS[1], False
     instance.open(*RECORDS)
