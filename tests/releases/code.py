@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.system.files import write_atomically
 
-LAST_RELEASE = "c3d6285160580be6855739f0b3cefe4ea4fc4520"
+LAST_RELEASE = "ba9d95cb18ebe3ef9876bf447bc903a7d5cef69e"
 ROOT = Path(__file__).parents[2]
 BUNDLED = ("meshinfer/_vendor", "meshinfer/api/web/vendor")
 """Git lacks these libraries, so the release gets today's."""
