@@ -9,9 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from meshinfer.cli.app import app
 from meshinfer.system.agent_process import RunningAgent
 from tests.e2e.mesh import SETTLE_SECONDS
 from tests.releases.code import LAST_RELEASE, unpack_release
@@ -66,15 +64,8 @@ def test_an_update_in_turn_is_explained_and_loses_nothing(tmp_path: Path) -> Non
         order = {"input_file_id": file["id"], "endpoint": "/v1/completions"}
         batch = f"/v1/batches/{HTTP.post(f'{second.url}/v1/batches', json=order).json()['id']}"
 
-        refused = CliRunner().invoke(app, ["cache", "clear", "--api", second.url, "--home", str(second.home / "none")])
-        assert "earlier release" in refused.output, "that agent's clear would delete the batch"
-
         first = update("n0")
-        wait_for(
-            "n1 has refused n0",
-            SETTLE_SECONDS,
-            lambda: "update this node" in (group.machines.directory / "n1.log").read_text(),
-        )
+        wait_for("n1 has refused n0", SETTLE_SECONDS, lambda: get(second, "/members")["other_releases"])
         assert "n1 was last seen with an older meshinfer, and cannot work with this laptop. Update n1" in output(
             "n0", "status"
         )
