@@ -329,7 +329,9 @@ def _best_blocks(maxima: Row, count: int) -> NDArray[np.intp]:
 def _candidate_blocks(settings: Sampling, maxima: Row, noise: Row | None) -> NDArray[np.intp]:
     """The blocks whose tokens can be chosen, or can change which tokens the filters keep."""
     highest = maxima.max()
-    if settings.top_n_sigma > 0 or highest == -np.inf:  # top-n-sigma needs the deviation of all logits
+    # Top-n-sigma needs the deviation of all logits, and XTC with a tiny threshold keeps the least likely tokens.
+    keeps_unlikely = settings.xtc_probability > 0 and settings.xtc_threshold < _NEGLIGIBLE_WEIGHT**0.5
+    if settings.top_n_sigma > 0 or keeps_unlikely or highest == -np.inf:
         return np.arange(len(maxima))
     if 0 < settings.top_k < len(maxima) // 4:
         blocks = _best_blocks(maxima, settings.top_k)

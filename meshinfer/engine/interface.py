@@ -684,7 +684,7 @@ class Drafter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DraftRequest:
-    """What an MTP head needs to draft for one session. It refers to the text, because a copy takes 0.3 ms at 100,000 tokens."""
+    """What an MTP head needs to draft for one session. `text` is no copy, which would take 0.3 ms at 100,000 tokens."""
 
     session: int
     text: Sequence[int]

@@ -13,7 +13,7 @@ function pause({ node_id: node, model_id: model, pause_seconds: expected, seats,
   const costs = `${evicts.length ? ` and evicts ${listed(evicts.map(shortModel))}` : ""}${shrinks ? ", with a smaller KV cache afterwards" : ""}`;
   const after = `${disk ? ", then goes on from disk" : rate ? ", then goes on" : ""}${rate ? ` at about ${speed(rate)}` : ""}${disk ? `, up to ${count(disk.longest_tokens, "token")}` : ""}`;
   const about = `about ${seconds(Math.max(1, expected + wait))}${speeds === "borrowed" ? " if the unmeasured GPU is as fast" : ""}`;
-  const length = speeds === "assumed" ? "an unknown time (no speed is measured yet)" : about;
+  const length = speeds === "assumed" ? "an unknown time (a laptop's speed is not measured yet)" : about;
   return `Without ${nodeName(node)}, ${shortModel(model)} pauses for ${length}${costs}${after}: ${backups}.`;
 }
 

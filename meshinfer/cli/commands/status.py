@@ -413,7 +413,7 @@ def bar(start: int, end: int, layer_count: int, style: str) -> Text:
 _PAUSES = {
     "measured": "pauses for about {}",
     "borrowed": "pauses for about {} if the unmeasured GPU is as fast",
-    "assumed": "pauses for an unknown time (no speed is measured yet)",
+    "assumed": "pauses for an unknown time (a laptop's speed is not measured yet)",
 }
 
 

@@ -33,7 +33,7 @@ LONGEST_RETRY_SECONDS = 4.0
 LAG_SECONDS = 0.5
 """Interval for updating how far the replica is behind while a batch is being fetched or the store is full.
 
-A single batch can take a minute on Wi-Fi. It competes with a new prompt for up to this long.
+A single batch can take a minute on Wi-Fi. Raising this lets a batch compete longer with a new prompt.
 """
 LONG_BACKLOG = 32
 """With more missing blocks than this, the replica's lag is recomputed only every `BACKLOG_SECONDS`, or for a snapshot.

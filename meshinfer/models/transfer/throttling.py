@@ -1,7 +1,7 @@
 """Decides how transfers are throttled, so that they do not slow down inference.
 
 A model's background streams (spare copies of weights, and KV cache replicas) share one network budget, because Wi-Fi is
-a shared medium. Each stream divides it by the number of streams on the nodes' cards.
+a shared medium. Each stream divides the budget by the number of streams on the nodes' cards.
 """
 
 from __future__ import annotations

@@ -228,7 +228,9 @@ def test_a_loss_is_said_to_mean_the_disk_or_a_wait():
         "anna has a replica of its cache"
     )
     (line,) = pauses([failover | {"pause_seconds": 840, "speeds": "assumed", "tokens_per_second": 0}], nodes)
-    assert line.startswith("without ben, large pauses for an unknown time (no speed is measured yet): anna has")
+    assert line.startswith(
+        "without ben, large pauses for an unknown time (a laptop's speed is not measured yet): anna has"
+    )
     lost = {"model_id": "large", "explanation": "it needs 9 GiB", "not_from_disk": "it is a dense model"}
     (line,) = lost_with({"b": {"models": [], "instances": [lost]}}, nodes)
     assert line.endswith("It waits instead of running from disk, because it is a dense model")

@@ -199,10 +199,13 @@ def test_sessions_stop_and_are_cancelled_with_a_step_in_flight(model: Model):
     assert [instance.origin.cached[turn.session_id] for turn in turns] == [len(text) for text in texts]
 
 
-def test_sessions_are_preempted_with_a_step_in_flight(model: Model, caplog: pytest.LogCaptureFixture):
+@pytest.mark.parametrize("cuts", [(), (2,)])
+def test_sessions_are_preempted_with_a_step_in_flight(
+    model: Model, cuts: Sequence[int], caplog: pytest.LogCaptureFixture
+):
     caplog.set_level("INFO", "meshinfer.pipeline.scheduling.admission")
-    records = [request(n, 3 * n, 40) for n in (1, 2, 3)]
-    assert model.instance(context=24).run(*records) == model.answers(*records)
+    records = [request(n, 5, 50) for n in (1, 2)] if cuts else [request(n, 3 * n, 40) for n in (1, 2, 3)]
+    assert model.instance(cuts, 1, 24).run(*records) == model.answers(*records)
     assert "preempted" in caplog.text
 
 

@@ -137,7 +137,12 @@ class SequenceTable:
     def prepare_decode(
         self, caches: Sequence[KvSequence], images: ImageBatch | None
     ) -> Callable[[list[int], Array | None], Array] | None:
-        """Prepare the next decode step of caches that have just run, as `RangeContext.prepare_decode` does."""
+        """Prepare the next decode step of caches that have just run, as `RangeContext.prepare_decode` does.
+
+        None if the pool is full. The scheduler then preempts a session, so this step never comes.
+        """
+        if any(cache.seq_id is None for cache in caches) or not self._free_cells(len(caches), caches):
+            return None
         self.prepare(caches, len(caches))
         seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
         if (submit := self.context.prepare_decode(seq_ids, [cache.length for cache in caches], images)) is None:
