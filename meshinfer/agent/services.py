@@ -14,6 +14,8 @@ from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.failover.replicas.awaiting import BlockWaits
 from meshinfer.failover.replicas.seat_blocks import SeatBlocks
 from meshinfer.failover.replicas.sync import CacheSync
+from meshinfer.jobs.database import BATCHES, RESPONSES
+from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.replication import ReplicatedRequests
 from meshinfer.jobs.storage import DiskCopyStorage
 from meshinfer.machine.layer_checks import LayerChecks
@@ -38,6 +40,7 @@ from meshinfer.sessions.service import DRAIN_SECONDS, Sessions
 from meshinfer.sessions.shared_prefill.stages import PrefillCalls
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import node_hops
+from meshinfer.transport.owner_identity import provide_owner
 from meshinfer.wire.messages import Deletion
 from meshinfer.wire.model_records import CLIENT_KEY
 from meshinfer.wire.warning_topics import WarningTopic
@@ -84,9 +87,10 @@ class Services(NamedTuple):
 
         make_saved_chats_private(this_node.settings.home)
         set_aside(this_node)
-        detached = ReplicatedRequests(this_node, removed_keys)
+        owners = OwnerKeys(provide_owner(this_node.settings.home, this_node.node_id))
+        detached = ReplicatedRequests(this_node, removed_keys, storage=DiskCopyStorage(this_node, owners, RESPONSES))
         # Create the batch storage first: it reads the previous mesh's id from disk, which `take_back` overwrites.
-        batches = ReplicatedRequests(this_node, removed_keys, topic="batches", storage=DiskCopyStorage(this_node))
+        batches = ReplicatedRequests(this_node, removed_keys, topic=BATCHES, storage=DiskCopyStorage(this_node, owners))
         take_back(this_node)
         seats = SeatService(this_node)
         cache_sync = CacheSync(this_node, lambda: seats.has_sessions)

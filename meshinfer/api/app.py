@@ -167,7 +167,8 @@ def make_app(
     backend.batches.use(worker)
     backend.batch_needs.find = worker.batches_with
     guarded = Paths(_Counted(inner, routes, metrics))
-    return Guard(guarded, settings, partial(secrets.token_hex, 16), backend.registry, signers, tokens, backend.node_id)
+    new_id = partial(secrets.token_hex, 16)
+    return Guard(guarded, settings, new_id, backend.registry, signers, tokens, backend.detached.owners)
 
 
 def _waking(app: ASGIApp, wake: Callable[[bool], Awaitable[None]]) -> ASGIApp:

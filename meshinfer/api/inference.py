@@ -195,7 +195,13 @@ class InferenceApi:
             # status.
             is_codex = path == RESPONSES and "codex" in f"{program} {request.headers.get('originator')}".lower()
             return GenerationResponse(
-                request_id, generation, dialect, self._in_flight, self._settings, streams_context_error=is_codex
+                request_id,
+                generation,
+                dialect,
+                self._in_flight,
+                self._settings,
+                streams_context_error=is_codex,
+                until_stored=self._requests.until_saved,
             )
 
         return respond

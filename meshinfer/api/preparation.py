@@ -41,7 +41,7 @@ from meshinfer.text.interface import TEMPLATE_TIME, TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.text.tokens.encoding import PromptTooLong
 from meshinfer.wire.model_records import ModelSettings
-from meshinfer.wire.records import Sampling
+from meshinfer.wire.records import BATCH_PRIORITY, Sampling
 from meshinfer.wire.requests import GenerateRequest
 
 log = logging.getLogger(__name__)
@@ -224,7 +224,8 @@ class Preparation:
         request, context = self.request, self.context
         if not (self.model.prints_date and request.messages):
             return request
-        stores = context.stores_cache and not request.only_counted
+        # A batch may run on another laptop than its sender's, whose disk must not get digests of its rows.
+        stores = context.stores_cache and not request.only_counted and context.priority != BATCH_PRIORITY
         start = context.dates.start_of(self.sent_messages, self.client_key_id, stores=stores)
         return replace(request, template_arguments={TEMPLATE_TIME: start.isoformat(), **request.template_arguments})
 

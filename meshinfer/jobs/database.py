@@ -1,9 +1,9 @@
-"""The SQLite file of a node's files and batches. All methods block, and any thread may call them.
+"""The SQLite file of a node's files and batches, or of its responses. All methods block, and any thread may call them.
 
 state of the file     reading              writing
 ────────────────────  ───────────────────  ───────────────────────────────────────────────
 current               by SQL               one transaction
-of an older release   by SQL               a rebuild, since it may contain deleted bytes
+of an older release   by SQL               a rebuild, which encrypts it (`migration`)
 damaged               from its raw pages   a rebuild, which replaces it
 newer, or unreadable  nothing              refused; only `erase` touches it
 """
@@ -26,9 +26,9 @@ from meshinfer.jobs.pages import CellAddress, PageFile
 from meshinfer.system.files import exclude_from_backups, move, remove, sync
 from meshinfer.system.privacy import make_private_directory
 
-DIRECTORY = "batches"
-_VERSION = 2
-"""The schema version, stored as the file's `user_version`; releases 0.8.0 and 0.9.0 have 0 and 1.
+BATCHES, RESPONSES = DIRECTORIES = "batches", "responses"
+_VERSION = 3
+"""The schema version, stored as the file's `user_version`; releases 0.8.0 to 0.10.0 have 0 to 2.
 
 Increment it with any format change that this release would misread.
 """
@@ -52,9 +52,9 @@ class DatabaseDamaged(NoRoom):
 
 
 class JournalRow(NamedTuple):
-    """A request's metadata, and its log's bytes from offset `start`. If `start` is 0, they replace the saved log."""
+    """A request's metadata, and its log's segment with the number `start`. Number 0 replaces the saved log."""
 
-    request_id: str
+    handle: str
     state: bytes
     start: int
     data: bytes
@@ -64,22 +64,22 @@ class JournalRow(NamedTuple):
 class SavedRows:
     states: dict[str, bytes] = field(default_factory=dict[str, bytes])
     journals: defaultdict[str, dict[int, bytes]] = field(default_factory=lambda: defaultdict(dict))
-    """The saved segments of each request's log, by request id and byte offset."""
+    """The saved segments of each request's log, by handle and number."""
     part_sizes: dict[bytes, int] = field(default_factory=dict[bytes, int])
 
 
 class CopyDatabase:
-    """The SQLite file that stores this node's copies of uploaded files and batches.
+    """The SQLite file that stores this node's copies of one of `DIRECTORIES`.
 
     Methods raise NoRoom if the disk is full or fails, and DatabaseDamaged if the file is corrupt.
     """
 
     def __init__(self, directory: Path) -> None:
-        self.path = directory / "batches.sqlite"
+        self.path = directory / f"{directory.name}.sqlite"
         self.is_outdated = False
         self.refusal: NoRoom | None = None
         """The error that forbids writes, if the file has content that this agent could not load."""
-        self._rebuilt = directory / "batches.new"
+        self._rebuilt = directory / f"{directory.name}.new"
         self._cells: dict[bytes, CellAddress] | None = None
         """The location of each intact data chunk in a damaged database file, by digest. None if it is undamaged."""
         self._lock = threading.RLock()
@@ -132,13 +132,11 @@ class CopyDatabase:
         """Apply all changes, or none."""
         with self._access():
             if not self.path.exists():  # a crash must leave no empty file, because that counts as damage
-                self.rebuild(rows, parts, ())
+                self.rebuild(rows, parts.items(), ())
                 return
             with _transaction(self.path) as database:
                 _delete(database, removed, freed)
                 _insert(database, rows, parts.items())
-            if removed or freed:
-                self._zero_gaps()
 
     def delete(self, rows: Sequence[JournalRow], removed: Sequence[str], freed: Sequence[bytes]) -> None:
         """Delete the requests `removed` and the data chunks `freed`, even if no rollback journal fits on the disk.
@@ -160,17 +158,17 @@ class CopyDatabase:
                 except sqlite3.OperationalError:
                     # With the rollback journal in memory, a crash can damage the file. The next start salvages it.
                     delete_from(at, "MEMORY")
-            if removed or freed:
-                self._zero_gaps()
 
-    def rebuild(self, rows: Sequence[JournalRow], parts: Mapping[bytes, bytes], copied: Collection[bytes]) -> None:
-        """Replace the database by a new file with only `rows`, `parts`, and the old file's chunks in `copied`."""
+    def rebuild(
+        self, rows: Iterable[JournalRow], parts: Iterable[tuple[bytes, bytes]], copied: Collection[bytes]
+    ) -> None:
+        """Replace the database by a new file with only `parts`, then `rows`, and the old file's chunks in `copied`."""
         with self._access():
             try:
                 _remove_with_journal(self._rebuilt)
                 with _transaction(self._rebuilt) as database, closing(self._parts(copied)) as found:
-                    _insert(database, rows, parts.items())
-                    if _insert(database, (), found) < len(copied):
+                    _insert(database, (), parts)
+                    if _insert(database, rows, found) < len(copied):
                         raise self._damage("a part is missing")
                 remove(_journal_of(self.path))
                 move(self._rebuilt, self.path)
@@ -193,7 +191,7 @@ class CopyDatabase:
         with self._access():
             with closing(_connect(self.path)) as database:
                 if (version := database.execute("PRAGMA user_version").fetchone()[0]) > _VERSION:
-                    what = "this laptop's files and batches were stored by a later release"
+                    what = f"this laptop's {self.path.stem} were stored by a later release"
                     do = "update meshinfer, or delete them with `meshinfer leave --wipe` on this laptop"
                     self.refusal = NoRoom(what, do=do, reason="disk")
                 if self.refusal:
@@ -215,8 +213,8 @@ class CopyDatabase:
             if not is_intact:
                 raise self._damage("its content is inconsistent")
             # Overwrite deleted bytes with zeros, in case a crash came between a deletion and its overwriting.
-            with suppress(OSError):
-                self._zero_gaps()
+            with suppress(NoRoom):
+                self.zero_gaps()
         return rows
 
     def _parts(self, digests: Iterable[bytes]) -> Generator[tuple[bytes, bytes]]:
@@ -238,8 +236,8 @@ class CopyDatabase:
                 if digest in self._cells and (row := pages.row(self._cells[digest])):
                     yield digest, row[-1]
 
-    def _zero_gaps(self) -> None:
-        with self.path.open("r+b") as file:
+    def zero_gaps(self) -> None:
+        with self._access(), suppress(FileNotFoundError), self.path.open("r+b") as file:
             PageFile(file).zero_gaps()
 
     def _damage(self, cause: object) -> DatabaseDamaged:
@@ -303,13 +301,13 @@ def _delete(database: sqlite3.Connection, removed: Sequence[str], freed: Iterabl
     database.executemany("DELETE FROM parts WHERE digest = ?", zip(freed))
 
 
-def _insert(database: sqlite3.Connection, rows: Sequence[JournalRow], parts: Iterable[tuple[bytes, bytes]]) -> int:
+def _insert(database: sqlite3.Connection, rows: Iterable[JournalRow], parts: Iterable[tuple[bytes, bytes]]) -> int:
     """Write the requests' log rows and the data chunks `parts`. Returns the number of chunks written."""
-    for request_id, state, start, data in rows:
+    for handle, state, start, data in rows:
         if start == 0:
-            database.execute("DELETE FROM journals WHERE id = ?", (request_id,))
-        database.execute("REPLACE INTO requests VALUES (?, ?)", (request_id, state))
-        database.execute("REPLACE INTO journals VALUES (?, ?, ?)", (request_id, start, data))
+            database.execute("DELETE FROM journals WHERE id = ?", (handle,))
+        database.execute("REPLACE INTO requests VALUES (?, ?)", (handle, state))
+        database.execute("REPLACE INTO journals VALUES (?, ?, ?)", (handle, start, data))
     return database.executemany("INSERT OR IGNORE INTO parts VALUES (?, ?)", parts).rowcount
 
 

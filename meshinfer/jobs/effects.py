@@ -33,6 +33,7 @@ class CopyView:
     is_resuming: bool = False
     has_met_peers: bool = True
     """False just after a start or a wake, when live peers still look dead."""
+    laptop_id: str = ""
 
 
 class CopyEffect(NamedTuple):
@@ -42,10 +43,11 @@ class CopyEffect(NamedTuple):
     stop           stop its worker
     changed        send it to its followers, and wake its readers
     acknowledged   commit what the followers have, and wake its readers
+    altered        save it, because a result file or its header has changed
     dropped        stop its worker, and wake its readers
     """
 
-    kind: Literal["run", "stop", "changed", "acknowledged", "dropped"]
+    kind: Literal["run", "stop", "changed", "acknowledged", "altered", "dropped"]
     copy: RequestCopy
 
 

@@ -64,10 +64,6 @@ def value_of(data: bytes | bytearray) -> Value:
     return tuple(ValuePart.of(bytes(view[at : at + PART_BYTES])) for at in range(0, len(data), PART_BYTES))
 
 
-def bytes_of(value: Value) -> bytes:
-    return b"".join(part.data for part in value)
-
-
 class PartPool:
     """Reference-counted data chunks of a node's request logs, so that a conversation's history is stored once."""
 
@@ -75,6 +71,8 @@ class PartPool:
         self.parts: dict[bytes, ValuePart] = {}
         self.size_bytes = 0
         """The total size of the pool's data chunks and of the request logs that use the pool."""
+        self.log_bytes = 0
+        """The logs' part of that. They are always in memory."""
         self._users = Counter[bytes]()
 
     def hold(self, part: ValuePart) -> ValuePart:
@@ -152,7 +150,7 @@ class Journal:
         self.erased = frozenset[int]()
         """Which of a batch's result files were deleted, as indices into `RESULT_FILES`."""
         self.is_closed = False
-        self._pool, self._account, self._reserved_bytes = pool, account or PartPool(), 0
+        self.pool, self._account, self._reserved_bytes = pool, account or PartPool(), 0
         self._kept: set[str] = set()
         self._events, self._event_ends, self._steps = array("Q"), array("Q"), array("Q")
 
@@ -180,6 +178,9 @@ class Journal:
 
     def steps(self) -> Iterator[bytes]:
         return map(self._payload, self._steps[:])
+
+    def kept_values(self) -> Iterator[tuple[Value, ...]]:
+        return (self.values[name] for name in self._kept)
 
     def _payload(self, start: int) -> bytes:
         _, size = _HEAD.unpack_from(self.data, start)
@@ -253,6 +254,19 @@ class Journal:
             except (msgspec.MsgspecError, struct.error) as error:
                 raise ProtocolError(f"not a valid journal: {error}") from error
 
+    def restore(self, data: bytes, erased: frozenset[int], is_ended: bool) -> bool:
+        """Load a saved log, up to its first entry whose parts are missing. If it is unusable, close it and return False."""
+        self.erased = erased
+        try:
+            self.receive(0, data, is_ended=is_ended)
+            is_usable = self.is_ended == is_ended and self.usable > 0
+        except MeshinferError:
+            is_usable = False
+        self.drop_unusable()
+        if not is_usable:
+            self.close()
+        return is_usable
+
     def erase(self, position: int) -> None:
         """Free a batch's deleted result file, `RESULT_FILES[position]`, also in log entries that arrive later."""
         self.erased |= {position}
@@ -269,7 +283,8 @@ class Journal:
             self._grow(-len(self.data) - self._reserved_bytes)
 
     def _grow(self, size_bytes: int) -> None:
-        self._pool.size_bytes += size_bytes
+        self.pool.size_bytes += size_bytes
+        self.pool.log_bytes += size_bytes
         self._account.size_bytes += size_bytes
 
     def _apply_next(self, *, is_ended: bool) -> bool:
@@ -312,7 +327,7 @@ class Journal:
             return True
         lists = [[] if frame.is_kept and at in self.erased else each for at, each in enumerate(frame.digests)]
         for digest in (digest for value in lists for digest in value):
-            if part := self._pool.parts.get(digest):
+            if part := self.pool.parts.get(digest):
                 self._hold(part)
             else:
                 self.missing[digest] = None
@@ -325,7 +340,8 @@ class Journal:
 
     def _hold(self, part: ValuePart) -> None:
         if part.digest not in self.parts:
-            self.parts[part.digest] = self._account.hold(self._pool.hold(part))
+            self.parts[part.digest] = self.pool.hold(part)
+            self._account.hold(self.parts[part.digest])
             self.part_bytes += part.size_bytes
 
     def _release_unused(self) -> None:
@@ -334,7 +350,7 @@ class Journal:
     def _release(self, keep: set[bytes]) -> None:
         for digest in self.parts.keys() - keep:
             self.part_bytes -= self.parts.pop(digest).size_bytes
-            self._pool.release(digest)
+            self.pool.release(digest)
             self._account.release(digest)
 
 

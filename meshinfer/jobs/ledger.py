@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import replace
 
 from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.jobs.effects import CopyEffect, CopyPeer, CopyView, LedgerEffect, SendJournal, SendTombstones
@@ -37,7 +36,6 @@ from meshinfer.wire.detached import (
     RequestSummary,
     Tombstone,
     request_of_result_file,
-    result_file_ids,
 )
 from meshinfer.wire.requests import Waiting
 
@@ -74,10 +72,8 @@ class CopyLedger:
         """Create the first epoch of a new request, with this node as its origin."""
         if old := self.store.get(header.request_id):
             self.drop(old)
-        header = replace(header, laptop_id="" if header.client_key_id else view.node_id)
         version, journal = JournalVersion(1, view.node_id, view.incarnation), self._new_journal(header)
         copy = RequestCopy(header, version, journal, view.wall_time, is_origin=True, is_copied=is_copied)
-        copy.is_own = not header.client_key_id
         self.store.add(copy)
         self._choose_backup(copy, view)
         for follower in copy.followers.values():
@@ -88,7 +84,8 @@ class CopyLedger:
         return copy
 
     def acknowledged(self, copy: RequestCopy, ack: JournalAck, view: CopyView) -> None:
-        copy.learn_laptop(ack.laptop_id)
+        if ack.header:
+            self.learn(copy, ack.header)
         if ack.is_read:
             copy.read_at = view.now
         for node in ack.unlisted:
@@ -106,6 +103,10 @@ class CopyLedger:
             self.effects.append(CopyEffect("changed", copy))
         else:
             self.effects.append(CopyEffect("acknowledged", copy))
+
+    def learn(self, copy: RequestCopy, header: RequestHeader) -> None:
+        if copy.learn(header):
+            self.effects += CopyEffect("altered", copy), *([SendJournal(copy)] if copy.is_origin else [])
 
     def is_copied(self, copy: RequestCopy, length: int) -> bool:
         """Whether a follower has the journal's first `length` bytes, or no follower can receive them at present."""
@@ -213,7 +214,7 @@ class CopyLedger:
         if privacy.forbids(header) or not (own or incoming or holds_for_others or is_awaited):
             return _REFUSED if privacy.stores_cache else _OFF
         if own:
-            own.learn_laptop(header.laptop_id)
+            self.learn(own, header)
         if any(each and each.version > update.version for each in (own, incoming)):
             if own and own.is_origin:
                 self._add_follower(own, peer)
@@ -244,18 +245,18 @@ class CopyLedger:
             return _FULL
         if copy is not own:
             if copy.journal.usable < (update.length if update.is_ended else length):
-                return _ack(copy, usable=0)
+                return _ack(copy, header, usable=0)
             copy = self._accept(copy, view)
             if copy.is_origin:
                 return JournalAck("outdated")
-        is_sender = header.needs_sender and header.laptop_id == view.node_id
+        is_sender = header.needs_sender and header.laptop_id == view.laptop_id
         if is_sender and not (update.is_ended or view.is_leaving or view.is_departing):
             self._take_over(copy, copy.version.epoch, view, (peer,))
             return JournalAck("outdated")
         if peer not in self.peers or (update.has_resigned and copy.journal.usable == update.length):
             self.seek_origin(copy)
         self.effects.append(CopyEffect("changed", copy))
-        return _ack(copy, copy.journal.usable)
+        return _ack(copy, header, copy.journal.usable)
 
     def _refuse(self, peer: NodeId, update: JournalUpdate, view: CopyView) -> JournalAck:
         """Refuse a replication update for lack of storage space.
@@ -314,14 +315,14 @@ class CopyLedger:
         return own
 
     def restored(self, copy: RequestCopy) -> None:
-        """Handle a file or batch that was loaded from disk: apply its tombstones, and look for its origin.
+        """Handle a copy that was loaded from disk: apply its tombstones, and look for its origin.
 
         The copy may have been deleted just before a crash, without the deletion reaching the disk.
         """
         if self.tombstones.covering(copy.header):
             self.drop(copy)
         else:
-            self._erase_results(copy.request_id, copy.journal)
+            self._erase_results(copy.header, copy.journal)
             self.seek_origin(copy)
             self.effects.append("copies")
 
@@ -373,7 +374,7 @@ class CopyLedger:
                 self.unconfirmed.pop(copy.request_id, None)
             staying = {node for node in origins & self._backups() if others[node].can_take_over}
             if view.is_departing and not copy.is_origin and copy.origin in staying:
-                self._give_up(copy)
+                self._give_up(copy, view)
             return
         is_blind = view.is_resuming or (copy.heard_at == -math.inf and not view.has_met_peers)
         if is_blind or view.is_leaving or (is_origin_silent and copy.origin in self.peers):
@@ -437,7 +438,7 @@ class CopyLedger:
                     follower.usable = 0
                 self.offer_again(copy)
 
-    def depart(self) -> list[RequestCopy]:
+    def depart(self, view: CopyView) -> list[RequestCopy]:
         """During this node's removal, give up requests that another laptop has stored. Returns those to wait for."""
         self.resign()
         backups, left = self._backups(), list[RequestCopy]()
@@ -446,7 +447,7 @@ class CopyLedger:
             if not copy.is_origin:
                 self.seek_origin(copy)
             elif copy.journal.is_ended and any(each.usable == copy.journal.usable for each in heirs):
-                self._give_up(copy)
+                self._give_up(copy, view)
                 continue
             if heirs if copy.is_origin else backups:
                 left.append(copy)
@@ -462,8 +463,8 @@ class CopyLedger:
             if copy.is_origin and copy.has_resigned:
                 self._take_over(copy, copy.version.epoch, view)
 
-    def _give_up(self, copy: RequestCopy) -> None:
-        if copy.is_own:
+    def _give_up(self, copy: RequestCopy, view: CopyView) -> None:
+        if copy.header.laptop_id == view.laptop_id and not copy.header.client_key_id:
             self._handed_over.add(copy.request_id)
         else:
             self.drop(copy, is_evicted=True)
@@ -493,12 +494,12 @@ class CopyLedger:
         self.tombstones.add(tombstone, view.wall_time)
         handle, nodes = request_of_result_file(tombstone.handle) or tombstone.handle, self._neighbours(view)
         for arriving in [each for each, _ in self.incoming.values() if each.header.handle == handle]:
-            self._erase_results(arriving.request_id, arriving.journal)
+            self._erase_results(arriving.header, arriving.journal)
             if self.tombstones.covering(arriving.header):
                 self._drop_incoming(arriving.request_id)
         if copy := self.store.with_handle(handle):
             nodes |= self.peers.keys() & {copy.version.origin, *copy.followers}
-            self._erase_results(copy.request_id, copy.journal)
+            self._erase_results(copy.header, copy.journal)
             if self.tombstones.covering(copy.header):
                 self.drop(copy)
         self.effects += "deletions", SendTombstones(sorted(nodes - {sender}), [name_of(tombstone)])
@@ -540,18 +541,18 @@ class CopyLedger:
                 self._drop_incoming(request_id)
 
     def _new_journal(self, header: RequestHeader) -> Journal:
-        self._erase_results(header.request_id, journal := self.store.new_journal(header.client_key_id))
+        self._erase_results(header, journal := self.store.new_journal(header))
         return journal
 
-    def _erase_results(self, request_id: str, journal: Journal) -> None:
+    def _erase_results(self, header: RequestHeader, journal: Journal) -> None:
         """Free the result files of a batch that have been deleted.
 
         Its output file and its error file share one journal, but each has its own tombstone.
         """
-        for position, file_id in enumerate(result_file_ids(request_id)):
-            if self.tombstones.has_deleted(file_id) and position not in journal.erased:
-                journal.erase(position)
-                self.effects.append("freed")
+        for position in sorted(self.tombstones.erased_results(header.handle) - journal.erased):
+            journal.erase(position)
+            copy = self.store.get(header.request_id)
+            self.effects.append(CopyEffect("altered", copy) if copy else "freed")
 
     def _end_arrivals(self, is_ended: Callable[[RequestHeader, Journal], bool]) -> None:
         for journal, header in tuple(self.uploads.items()):
@@ -567,7 +568,7 @@ class CopyLedger:
             self.effects.append("freed")
 
 
-def _ack(copy: RequestCopy, usable: int) -> JournalAck:
+def _ack(copy: RequestCopy, received: RequestHeader, usable: int) -> JournalAck:
     journal, is_read, copy.is_read = copy.journal, copy.is_read, False
     copy.wants_fork_closed &= journal.fork is not None
     closes_fork = copy.wants_fork_closed or (journal.fork is not None and copy.served > journal.fork.position)
@@ -575,4 +576,6 @@ def _ack(copy: RequestCopy, usable: int) -> JournalAck:
     copy.unlisted -= copy.followers.keys()
     unlisted = tuple(sorted(copy.unlisted))[:MAX_FOLLOWERS]
     wishes = wanted, is_read, closes_fork, copy.is_cancelled
-    return JournalAck("held", len(journal.data), usable, *wishes, unlisted, copy.header.laptop_id)
+    return JournalAck(
+        "held", len(journal.data), usable, *wishes, unlisted, None if copy.header == received else copy.header
+    )

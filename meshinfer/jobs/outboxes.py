@@ -91,6 +91,8 @@ class Outboxes:
         self._held_back: dict[str, RequestCopy] = {}
         """The requests whose latest log entries wait for an in-sync follower's acknowledgement."""
         self._holds = ChangeSignal()
+        self.must_save = False
+        """See `JournalUpdate.must_save`."""
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -172,7 +174,10 @@ class Outboxes:
             urgent, begun = outbox.urgent.watch(), trio.current_time()
             sent, deleted = self._updates(node, outbox), tuple(islice(outbox.deleted, MAX_BATCH))
             try:
-                updates = [replace(update, parts=tuple(await self._data_of(parts))) for _, _, update, parts in sent]
+                updates = [
+                    replace(update, parts=tuple(await self._data_of(parts)), must_save=self.must_save)
+                    for _, _, update, parts in sent
+                ]
                 acks = await self._call(node, CopyRequest(tuple(updates), self._tombstones.messages(deleted)))
             except MeshinferError as error:
                 _log.debug("copies of requests did not reach %s: %s", self._this_node.called(node), error)

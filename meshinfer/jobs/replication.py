@@ -8,6 +8,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import get_args
@@ -32,10 +33,12 @@ from meshinfer.jobs.ledger import ARRIVAL_SECONDS, WAVE
 from meshinfer.jobs.outboxes import Outboxes
 from meshinfer.jobs.privacy import CopyPrivacy
 from meshinfer.jobs.requests import ASK_SECONDS, REACH_SECONDS, DetachedRequests
+from meshinfer.jobs.sealing import SavedState
 from meshinfer.jobs.storage import CopyStorage
 from meshinfer.jobs.store import CopyStore, RequestCopy
 from meshinfer.jobs.summaries import ask_for_summaries, first_page
 from meshinfer.jobs.tombstones import Tombstones, name_of
+from meshinfer.jobs.unsealing import Unsealing
 from meshinfer.node.election import elect
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
@@ -44,6 +47,7 @@ from meshinfer.wire.detached import (
     FIND,
     MAX_BATCH,
     SUMMARIES,
+    UNSEAL,
     CopyReply,
     CopyRequest,
     FindReply,
@@ -90,7 +94,8 @@ class ReplicatedRequests(DetachedRequests):
         self._tombstones = Tombstones(this_node.settings.home / self._tombstones_name)
         super().__init__(store, storage, self._tombstones)
         self._this_node, self._removed_keys, self._find_method = this_node, removed_keys, method_for(FIND, topic)
-        self._laptop_id, self._summaries_method = this_node.node_id, method_for(SUMMARIES, topic)
+        self._summaries_method = method_for(SUMMARIES, topic)
+        self._unsealing = Unsealing(this_node, self._storage, self._unseal, method_for(UNSEAL, topic))
         self._outboxes = Outboxes(
             this_node,
             self.store,
@@ -105,7 +110,7 @@ class ReplicatedRequests(DetachedRequests):
         """The requests that this node is fetching from other nodes, because one of its clients has asked for them."""
         self._signals = {each: ChangeSignal() for each in get_args(CopySignal)}
         self._watches = {each: signal.watch() for each, signal in self._signals.items()}
-        self._saving_tombstones = trio.Lock()
+        self._saving_tombstones, self._has_new_tombstones = trio.Lock(), False
         self._storage.on_loss = self._lose
         for copy in self.store:
             self._ledger.restored(copy)
@@ -119,10 +124,11 @@ class ReplicatedRequests(DetachedRequests):
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             await nursery.start(self._outboxes.run)
-            nursery.start_soon(self._storage.run, self.is_deleted)
-            for task in (self._find_origins, self._expire, self._keep_tombstones_saved):
+            nursery.start_soon(self._storage.run, self._tombstones.__contains__)
+            for task in (self._find_origins, self._expire, self._keep_tombstones_saved, self._follow_keys):
                 nursery.start_soon(task)
-            if self._storage.is_on_disk:
+            nursery.start_soon(self._unsealing.run)
+            if self._storage.is_synchronous:
                 nursery.start_soon(self._seek_second_copies)
             try:
                 await self._follow_mesh()
@@ -145,6 +151,7 @@ class ReplicatedRequests(DetachedRequests):
             is_departing=now < self._departs_until,
             is_resuming=mesh.is_resuming(),
             has_met_peers=self._has_met_peers(),
+            laptop_id=self.owners.laptop_id,
         )
 
     def _has_met_peers(self) -> bool:
@@ -164,9 +171,15 @@ class ReplicatedRequests(DetachedRequests):
                 copy.released = max(copy.released, self._outboxes.released(copy))
                 self._wake(copy)
             case str() if effect != "freed":
+                self._has_new_tombstones |= effect == "deletions"
                 self._signals[effect].notify()
             case _:
                 super()._carry_out(effect)
+
+    def _act(self) -> None:
+        super()._act()
+        if self._has_new_tombstones:
+            self._prune_sealed()
 
     def _replicate(self, copy: RequestCopy) -> int:
         if not (copy.is_origin and copy.followers):
@@ -185,7 +198,9 @@ class ReplicatedRequests(DetachedRequests):
                 privacy = None
             if privacy != (privacy := self._privacy()):
                 self._ledger.follow_privacy(privacy)
+                self._prune_sealed()
             if (peers := self._peers()) != self._ledger.peers:
+                self._unsealing.ask_soon(node for node in peers if peers[node] != self._ledger.peers.get(node))
                 self._ledger.follow_peers(peers, self._view())
             self._act()
             await watch.changed()
@@ -216,6 +231,7 @@ class ReplicatedRequests(DetachedRequests):
         await self.hand_over()
         self._has_left = True
         for copy in self.store.running():
+            self._stop(copy)
             self._wake(copy)
         with suppress(NoRoom):
             await self.save()
@@ -229,15 +245,17 @@ class ReplicatedRequests(DetachedRequests):
         `removal_seconds`. Returns the number of copies that no other laptop has taken, which stay here.
         """
         self._departs_until = trio.current_time() + seconds + removal_seconds
+        self._outboxes.must_save = True
         self._ledger.begin_departure()
         with trio.move_on_after(seconds):
             while True:
-                left = self._ledger.depart()
+                left = self._ledger.depart(self._view())
                 self._act()
                 if not left:
                     break
                 await trio.sleep(RETRY_SECONDS[0])
-        count = len(self._ledger.only_copies())
+        count = len(self._ledger.only_copies()) + len(self._storage.sealed())
+        self._outboxes.must_save = False
         self._ledger.end_departure(self._view())
         self._act()
         self._departs_until = trio.current_time() + removal_seconds
@@ -258,14 +276,17 @@ class ReplicatedRequests(DetachedRequests):
         if self._nursery is None:  # refuse updates, because one may need the nursery to start a worker
             raise PeerLost("this node is starting or exiting")
         request = decode(CopyRequest, payload)
-        if request.updates and self._storage.failure:  # the disk may have room again, and a reader may be waiting
+        must_save = self._storage.is_synchronous or any(each.must_save for each in request.updates)
+        if request.updates and must_save and self._storage.failure:  # the disk may have room again
             with suppress(NoRoom):
                 await self.save()
         view, privacy = self._view(), self._privacy()
         for tombstone in request.deleted:
             self._ledger.apply_tombstone(tombstone, peer, view)
         self._act()
-        acks, is_writable = list[JournalAck](), self._storage.failure is None
+        # After a new join, a peer's copy can arrive before this node has recognised the mesh as its earlier one.
+        self._unseal((each.header.request_id for each in request.updates), is_of_any_mesh=True)
+        acks, is_writable = list[JournalAck](), not (must_save and self._storage.failure)
         for update in request.updates:
             is_awaited = self._fetching[update.header.request_id] > 0
             acks.append(
@@ -273,7 +294,8 @@ class ReplicatedRequests(DetachedRequests):
             )
             self._act()
         try:
-            await self.save()  # acknowledge only what is durable; this also applies backpressure to the origin
+            if must_save:
+                await self.save()  # acknowledge only what is durable; this also applies backpressure to the origin
         except NoRoom:
             acks = [
                 self._ledger.not_saved(
@@ -319,12 +341,48 @@ class ReplicatedRequests(DetachedRequests):
             self._nursery.start_soon(fetch_again)
         return lost
 
+    # --- sealed copies --------------------------------------------------------------------------
+
+    def _unseal(self, request_ids: Iterable[str], *, is_of_any_mesh: bool = False) -> None:
+        if copies := self._storage.unseal(request_ids, is_of_any_mesh=is_of_any_mesh):
+            for copy in copies:
+                self._ledger.restored(copy)
+            self._act()
+            self._unsealing.update_warning()
+
+    async def unseal_all(self) -> list[RequestHeader]:
+        headers, _ = await self._unsealing.exchange(self._ledger.peers.keys() - self._this_node.mesh.doubtful())
+        return [each for each in headers if not self._tombstones.covering(each)]
+
+    def _prune_sealed(self) -> bool:
+        """Apply deletions and expiry, which need no key. Returns whether sealed copies remain."""
+        privacy, self._has_new_tombstones = self._privacy(), False
+
+        def is_gone(state: SavedState) -> bool:
+            return bool(self._tombstones.covering(state.header)) or privacy.forbids(state.header)
+
+        remain = self._storage.prune_sealed(is_gone, self._tombstones.erased_results)
+        self._unsealing.update_warning()
+        return remain
+
+    async def _follow_keys(self) -> None:
+        """When a client first calls, use its key: to unseal its copies, and to lock those of earlier releases."""
+        changes = self.owners.changes.watch(from_start=True)
+        async for _ in changes:
+            self._unsealing.ask_soon(self._ledger.peers)
+            for copy in self.store:
+                if (header := self.owners.with_key_lock(copy.header)) is not copy.header:
+                    self._ledger.learn(copy, header)
+                    self._ledger.seek_origin(copy)
+            self._act()
+
     # --- finding copies and origins -------------------------------------------------------------
 
     async def _on_find(self, peer: NodeId, payload: bytes) -> bytes:
         request, view, found = decode(FindRequest, payload), self._view(), list[HeldCopy]()
+        self._unseal(request.request_ids)
         for request_id in request.request_ids:
-            if (copy := self.held(request_id, request.client_key_id)) and copy.is_copied:
+            if (copy := self.held(request_id, request.client_key_id, request.laptop_id)) and copy.is_copied:
                 is_saved = self._storage.is_saved(request_id) and not self._storage.failure
                 found.append(self._ledger.asked_for(peer, copy, view, is_saved=is_saved))
         self._act()
@@ -339,7 +397,8 @@ class ReplicatedRequests(DetachedRequests):
         async def ask(node: NodeId, request_ids: list[SessionId]) -> None:
             try:
                 for at in range(0, len(request_ids), MAX_BATCH):
-                    request = encode(FindRequest(tuple(request_ids[at : at + MAX_BATCH]), client_key_id))
+                    asked = tuple(request_ids[at : at + MAX_BATCH])
+                    request = encode(FindRequest(asked, client_key_id, self.owners.laptop_id))
                     reply = await self._this_node.mesh.call(node, self._find_method, request, ASK_SECONDS)
                     for each in decode(FindReply, reply).copies:
                         found[each.request_id][node] = each
@@ -353,6 +412,7 @@ class ReplicatedRequests(DetachedRequests):
 
     async def fetch(self, request_ids: Collection[str], client_key_id: str | None) -> None:
         """Become a follower of these requests. Raises PeerLost if one exists, but its copy does not arrive."""
+        self._unseal(request_ids)
         wanted = [each for each in request_ids if self.store.get(each) is None and not self.is_deleted(each)]
         self._fetching.update(wanted)
         try:
@@ -363,7 +423,7 @@ class ReplicatedRequests(DetachedRequests):
     async def _await_copies(self, wanted: list[str], client_key_id: str | None) -> None:
         # Files and batches have no time limit while they arrive, because they can be large. `CopyLedger.expire` drops
         # a transfer that has stalled.
-        begun, fetch_seconds = trio.current_time(), math.inf if self._storage.is_on_disk else _FETCH_SECONDS
+        begun, fetch_seconds = trio.current_time(), math.inf if self._storage.is_synchronous else _FETCH_SECONDS
         while wanted:
             found, is_complete = await self._search(wanted, client_key_id)
             wanted = found if is_complete else wanted
@@ -421,11 +481,15 @@ class ReplicatedRequests(DetachedRequests):
     # --- lists ----------------------------------------------------------------------------------
 
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+        self._unseal([request.request_id])
+        request = replace(request, laptop_id=self.owners.laptop_id)
         own, mesh = self.held(request.request_id, request.client_key_id), self._this_node.mesh
         if own and self._ledger.is_undisputed(own):
             return self._own_summaries(request)
         with trio.move_on_after(REACH_SECONDS):
             while True:
+                if not request.request_id:
+                    await self.unseal_all()
                 here = self._own_summaries(request)
                 others, silent = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
                 found = self._ledger.latest([*here, *others], self._privacy())
@@ -436,16 +500,20 @@ class ReplicatedRequests(DetachedRequests):
 
     async def only_here(self) -> list[RequestHeader]:
         mesh, request = self._this_node.mesh, SummariesRequest(None, is_brief=True)
+        sealed = Counter(each.handle for each in await self.unseal_all())
         others, _ = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
         held = {each.header.request_id for each in others}
         results = {each.header.request_id for each in others if each.has_result}
+        alone = [each for each in self.store if each.request_id not in (results if each.journal.has_result else held)]
         return [
-            each.header for each in self.store if each.request_id not in (results if each.journal.has_result else held)
+            each.header for each in (*alone, *(it for it in self._storage.sealed() if sealed[it.header.handle] < 2))
         ]
 
     async def _on_summaries(self, peer: NodeId, payload: bytes) -> bytes:
         del peer
-        return encode(first_page(self._own_summaries(decode(SummariesRequest, payload))))
+        request = decode(SummariesRequest, payload)
+        self._unseal([request.request_id])
+        return encode(first_page(self._own_summaries(request)))
 
     # --- deletions and expiry -------------------------------------------------------------------
 
@@ -457,8 +525,7 @@ class ReplicatedRequests(DetachedRequests):
 
     async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
         await super()._announce(tombstones)
-        if self._storage.is_on_disk:  # if a crash lost the tombstone, a peer's copy would undo the deletion
-            await self._save_tombstones()
+        await self._save_tombstones()  # if a crash lost a tombstone, a peer's copy would undo the deletion
         with trio.move_on_after(_DELETE_SECONDS):
             await self._outboxes.tombstones_sent(frozenset(map(name_of, tombstones)))
         await self._storage.save_deletions()
@@ -477,7 +544,7 @@ class ReplicatedRequests(DetachedRequests):
     async def _expire(self) -> None:
         """Periodically free expired requests and files. Reads check the expiry themselves, so a delay is harmless."""
         while True:
-            if not (self._storage.expire(time.time()) or len(self.store) or self._ledger.incoming):
+            if not (self._prune_sealed() or len(self.store) or self._ledger.incoming):
                 await self._watches["copies"].changed()
             await trio.sleep(ARRIVAL_SECONDS)
             self._ledger.expire(self._view())

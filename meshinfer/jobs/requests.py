@@ -10,7 +10,9 @@ import contextvars
 import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from itertools import islice
 from typing import Protocol
 
 import trio
@@ -77,6 +79,15 @@ class JournalWriter:
         self._copy, self._requests = copy, requests
         self._events = 0
 
+    @property
+    def goes_on_after_restart(self) -> bool:
+        """Whether this node is leaving, and has the request on its disk. An error is then no reason to end it."""
+        return self._requests.is_suspending(self._copy)
+
+    def read(self, name: str) -> list[bytes]:
+        """The journal's values under `name`. This blocks, so call it in a thread."""
+        return self._requests.bytes_of(self.journal.values[name])
+
     def put(self, name: str, values: Sequence[Value], *, is_kept: bool = False) -> None:
         if not self.scope.cancel_called:
             self.journal.put(name, values, is_kept=is_kept)
@@ -139,7 +150,7 @@ class DetachedRequests:
         self._storage = storage or CopyStorage(store)
         self.store = self._storage.store
         self._ledger = CopyLedger(self.store, tombstones or Tombstones(None), self.is_same)
-        self._laptop_id: str | None = None
+        self.owners = self._storage.owners
         self._worker: JournalWorker | None = None
         self._has_worker = trio.Event()
         self._nursery: trio.Nursery | None = None
@@ -236,6 +247,17 @@ class DetachedRequests:
         """Wait until all changes are on disk. Raises NoRoom if the disk is full."""
         await self._storage.save()
 
+    async def until_saved(self, request_id: str) -> None:
+        """Wait until this node's disk has all of a durable request, unless the disk fails."""
+        if self.store.get(request_id) and not (
+            self._storage.is_saved(request_id, wholly=True) or self._storage.failure
+        ):
+            with suppress(NoRoom):
+                await self.save()
+
+    def is_suspending(self, copy: RequestCopy) -> bool:
+        return self._storage.is_on_disk(copy) and self._view().is_leaving
+
     def changed(self, copy: RequestCopy) -> None:
         """Call this after any change of `copy`, to replicate and save the change and to wake the readers.
 
@@ -249,7 +271,7 @@ class DetachedRequests:
                 writer.cancellation.cancel()
         copy.released = max(copy.released, self._replicate(copy))
         self._wake(copy)
-        self._storage.note_change()
+        self._storage.note_change(copy)
 
     def _size_of(self, values: Mapping[str, Sequence[Value]]) -> int:
         return self.store.size_of(part for each in values.values() for value in each for part in value)
@@ -257,6 +279,7 @@ class DetachedRequests:
     def _open(self, header: RequestHeader, *, is_copied: bool) -> RequestCopy:
         privacy = self._privacy()
         is_copied = is_copied and privacy.stores_cache and not privacy.forbids(header)
+        header = replace(self.owners.received(header), is_durable=header.is_durable and is_copied)
         copy = self._ledger.open(header, self._view(), is_copied=is_copied)
         self._act()
         return copy
@@ -273,6 +296,8 @@ class DetachedRequests:
                 self._run(copy)
             case CopyEffect("changed", copy) if not copy.is_dropped:
                 self.changed(copy)
+            case CopyEffect("altered", copy):
+                self._storage.note_change(copy)
             case CopyEffect("stop", copy):
                 self._stop(copy)
             case CopyEffect("dropped", copy):
@@ -328,7 +353,7 @@ class DetachedRequests:
                 del self._writers[copy.request_id]
 
     def _abort_unless_stopped(self, copy: RequestCopy, writer: JournalWriter, error: MeshinferError) -> None:
-        if not writer.scope.cancel_called:
+        if not (writer.scope.cancel_called or writer.goes_on_after_restart):
             copy.journal.fail(error)
             self.changed(copy)
 
@@ -343,16 +368,19 @@ class DetachedRequests:
 
     def rights(self, header: RequestHeader, client_key_id: str) -> DataRights:
         """What a client's key may do with a request. An empty id means this laptop's owner. Threads may call this."""
-        copy = self.store.get(header.request_id)
-        was_sent_here = (copy is not None and copy.is_own) or header.laptop_id == self._laptop_id
-        return rights_of(header, client_key_id, was_sent_here=was_sent_here)
+        copy = self.store.with_handle(header.handle)
+        return rights_of(copy.header if copy else header, client_key_id, self.owners.laptop_id)
 
-    def held(self, request_id: str, client_key_id: str | None) -> RequestCopy | None:
-        """This node's copy of a request, if the key may read it. A key of None may read all. Threads may call this."""
-        copy = self.store.get(request_id)
+    def held(self, request_id: str, client_key_id: str | None, laptop_id: str = "") -> RequestCopy | None:
+        """This node's copy of a request, if a caller at this laptop or at `laptop_id` may read it.
+
+        A key of None may read all. Threads may call this.
+        """
+        copy, laptop_id = self.store.get(request_id), laptop_id or self.owners.laptop_id
         if copy is None or time.time() >= copy.expires_at:
             return None
-        return copy if client_key_id is None or self.rights(copy.header, client_key_id) >= DataRights.BY_ID else None
+        may_read = client_key_id is None or rights_of(copy.header, client_key_id, laptop_id) >= DataRights.BY_ID
+        return copy if may_read else None
 
     async def fetch(self, request_ids: Collection[str], client_key_id: str | None) -> None:
         """Get copies of the requests that the key may read, and that only other nodes hold."""
@@ -364,8 +392,19 @@ class DetachedRequests:
 
     async def listed(self, client_key_id: str, least: DataRights, *, is_brief: bool = False) -> list[RequestSummary]:
         """The summaries of the mesh's requests to which a key, or this laptop's owner, has at least these rights."""
+        least = max(least, DataRights.LISTED) if client_key_id else least  # only an owner sees others' progress
         found = await self.summaries(SummariesRequest(client_key_id or None, is_brief=is_brief))
         return [each for each in found if self.rights(each.header, client_key_id) >= least]
+
+    async def sent_by(self, client_key_id: str) -> list[RequestHeader]:
+        """All that a caller has stored on the present laptops, including what is sealed there."""
+        found = [each.header for each in await self.listed(client_key_id, DataRights.OWN, is_brief=True)]
+        sealed = [each for each in await self.unseal_all() if self.rights(each, client_key_id) >= DataRights.OWN]
+        return list({each.handle: each for each in (*sealed, *found)}.values())
+
+    async def unseal_all(self) -> list[RequestHeader]:
+        """Unseal the copies that this node can open, on all nodes. Returns the headers of the others."""
+        return []
 
     async def only_here(self) -> list[RequestHeader]:
         """The requests, or their results, of which no other live node has a copy."""
@@ -377,7 +416,8 @@ class DetachedRequests:
 
     def _own_summaries(self, request: SummariesRequest) -> list[RequestSummary]:
         ids = [request.request_id] if request.request_id else sorted(each.request_id for each in self.store)
-        copies = [copy for each in ids if each > request.after and (copy := self.held(each, request.client_key_id))]
+        caller = request.client_key_id, request.laptop_id
+        copies = [copy for each in ids if each > request.after and (copy := self.held(each, *caller))]
         for copy in copies if request.cancels and request.request_id else ():
             copy.is_cancelled = True
             self.changed(copy)
@@ -445,6 +485,8 @@ class DetachedRequests:
         beat_at, phase = begun + _HEARTBEAT_SECONDS, None
         while True:
             copy.read_at, copy.is_read = trio.current_time(), True
+            if copy.journal.is_ended:
+                await self.until_saved(copy.request_id)
             if copy.is_evicted:
                 raise PeerLost("this node has no memory for the response", do="ask another node")
             if copy.is_dropped:
@@ -527,6 +569,12 @@ class DetachedRequests:
         """Read the bytes of the data chunks `parts`. Raises PeerLost if one is damaged or deleted."""
         return await self._storage.data_of(parts)
 
+    def bytes_of(self, values: Iterable[Value]) -> list[bytes]:
+        """Read whole values. This blocks, so call it in a thread. Raises as `data_of` does."""
+        values = list(values)
+        data = iter(self._storage.read([part for value in values for part in value]))
+        return [b"".join(islice(data, len(value))) for value in values]
+
     async def until(self, copy: RequestCopy, is_so: Callable[[], object], seconds: float) -> None:
         """Wait at most `seconds` for a condition that depends only on `copy`."""
         with trio.move_on_after(seconds):
@@ -583,7 +631,8 @@ class DetachedRequests:
 
     def _view(self) -> CopyView:
         # `keep` may be called outside an event loop. No timer runs there, so the monotonic time does not matter.
-        return CopyView(trio.current_time() if trio.lowlevel.in_trio_run() else 0.0, time.time())
+        now = trio.current_time() if trio.lowlevel.in_trio_run() else 0.0
+        return CopyView(now, time.time(), laptop_id=self.owners.laptop_id)
 
     def _privacy(self) -> CopyPrivacy:
         return CopyPrivacy()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -11,9 +12,14 @@ import trio
 
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
-from meshinfer.jobs.database import DIRECTORY, DatabaseDamaged
-from meshinfer.jobs.disk import DiskStore
+from meshinfer.base.ids import SessionId, handle_of
+from meshinfer.jobs.database import BATCHES, RESPONSES, CopyDatabase, DatabaseDamaged
+from meshinfer.jobs.disk import DiskChanges, DiskStore
 from meshinfer.jobs.journal import ValuePart
+from meshinfer.jobs.migration import Migration
+from meshinfer.jobs.ownership import OwnerKeys
+from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, RESPONSE_BYTES, BatchStore, ResponseStore
+from meshinfer.jobs.sealing import SavedState, encrypted_part
 from meshinfer.jobs.store import CopyStore, RequestCopy
 from meshinfer.node.records.files import last_mesh_id
 from meshinfer.node.this_node import ThisNode
@@ -22,6 +28,8 @@ from meshinfer.wire.warning_topics import WarningTopic
 log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 10.0
+_PACE_SECONDS = 0.25
+"""The least time between two writes of running responses. A crash of their only laptop loses so much of their tokens."""
 _WARNING_SECONDS = 24 * 3600.0
 """How long `meshinfer status` warns that the database file was damaged."""
 
@@ -29,21 +37,24 @@ _WARNING_SECONDS = 24 * 3600.0
 class CopyStorage:
     """Keeps replicated requests only in memory, so its methods for saving do nothing."""
 
-    is_on_disk = False
+    is_synchronous = False
+    """Whether a follower acknowledges only what is on its disk."""
+    noun = "stored responses"
 
-    def __init__(self, store: CopyStore | None = None) -> None:
-        self.store = CopyStore() if store is None else store
+    def __init__(self, store: CopyStore | None = None, owners: OwnerKeys | None = None) -> None:
+        self.store, self.owners = CopyStore() if store is None else store, owners or OwnerKeys()
         self.failure: NoRoom | None = None
         """Why the latest changes are not saved."""
         self.on_loss: Callable[[set[bytes]], Sequence[str]] = lambda _digests: ()
         """Called with the digests of damaged data chunks. Drops the requests that use them, and returns their ids."""
 
     async def run(self, is_deleted: Callable[[str], bool]) -> None:
-        """Save changes until cancelled."""
+        """Save changes until cancelled. `is_deleted` takes a handle."""
         del is_deleted
 
-    def note_change(self) -> None:
-        """Signal `run` that the store has changes to save."""
+    def note_change(self, copy: RequestCopy | None = None) -> None:
+        """Signal `run` that `copy` has changed, or that something was removed."""
+        del copy
 
     def require_storing(self) -> None:
         """Raise Refused if this node must not store requests."""
@@ -54,68 +65,88 @@ class CopyStorage:
     async def save_deletions(self) -> None:
         """Wait until deleted requests are erased from the disk. Raises NoRoom if that fails."""
 
-    def is_saved(self, request_id: str) -> bool:
-        """Whether the request is saved on this node, perhaps without its latest changes."""
+    def is_on_disk(self, copy: RequestCopy) -> bool:
+        """Whether the copy is written to the disk, now or soon."""
+        del copy
+        return False
+
+    def is_saved(self, request_id: str, *, wholly: bool = False) -> bool:
+        """Whether the request is as safe as this node will make it, perhaps without its latest changes."""
+        del wholly
         return self.store.get(request_id) is not None
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
         """Read the bytes of the data chunks `parts`. Raises PeerLost if one is damaged or deleted."""
+        return self.read(parts)
+
+    def read(self, parts: Sequence[ValuePart]) -> list[bytes]:
+        """Like `data_of`, for a thread."""
         return [part.data for part in parts]
 
+    def sealed(self) -> list[SavedState]:
+        """The mesh's copies on this disk whose ids this node does not know (`sealing`)."""
+        return []
+
+    def unseal(self, request_ids: Iterable[str], *, is_of_any_mesh: bool = False) -> list[RequestCopy]:
+        """Move the sealed copies with these ids into the store, and return them."""
+        del request_ids, is_of_any_mesh
+        return []
+
     def follow_mesh(self, mesh_ids: Sequence[str]) -> list[RequestCopy]:
-        """Record the mesh's current and earlier ids. Returns stored requests that were hidden as another mesh's."""
+        """Record the mesh's current and earlier ids. Unseals and returns its copies that this laptop can open."""
         del mesh_ids
         return []
 
-    def expire(self, wall_time: float) -> bool:
-        """Delete expired files and batches of meshes that this node has left. Returns whether any others remain."""
-        del wall_time
+    def prune_sealed(self, is_gone: Callable[[SavedState], bool], erased: Callable[[str], set[int]]) -> bool:
+        """Delete expired and `is_gone` sealed copies, and the `erased` results of a handle. Returns whether any remain."""
+        del is_gone, erased
         return False
 
 
 class DiskCopyStorage(CopyStorage):
-    """Keeps files and batches in an SQLite file in this node's home directory. The constructor blocks on disk I/O.
+    """Keeps `BATCHES` or `RESPONSES` in an SQLite file in this node's home. The constructor blocks on disk I/O.
 
     After a restart, a node is not the origin of any copy that it loads. The nodes elect one, as after a failure.
     """
 
-    is_on_disk = True
-
-    def __init__(self, this_node: ThisNode) -> None:
+    def __init__(self, this_node: ThisNode, owners: OwnerKeys, kind: str = BATCHES) -> None:
         home, self._this_node = this_node.settings.home, this_node
-        self._disk = DiskStore(home / DIRECTORY, mesh_ids=this_node.mesh_ids(), last_mesh_id=last_mesh_id(home))
-        super().__init__(self._disk)
-        self._database = self._disk.database
-        self.failure = self._database.refusal
+        self._database = database = CopyDatabase(home / kind)
+        self._migration = Migration(database, owners, last_mesh_id(home))
+        rows, mesh_ids = self._migration.load(), this_node.mesh_ids()
+        if kind == RESPONSES:
+            self.disk = DiskStore(database, rows, RESPONSE_BYTES, mesh_ids)
+            super().__init__(ResponseStore(self.disk, self._may_write), owners)
+        else:
+            self.disk = BatchStore(database, rows, BATCH_BYTES, mesh_ids)
+            super().__init__(self.disk, owners)
+            self.is_synchronous, self.noun = True, "files and batches"
+        self.failure = database.refusal
         self._saving, self._unsaved, self._damages = trio.Lock(), ChangeSignal(), ChangeSignal()
-        self._starts_damaged = self._database.is_damaged
-        if self._disk.set_aside and self._database.is_outdated:
-            self._name_meshes()
+        self._starts_damaged, self._has_missed_part = database.is_damaged, False
+        self._is_deleted: Callable[[str], bool] | None = None
+        self.follow_mesh(mesh_ids)
 
-    def _name_meshes(self) -> None:
-        """Add the mesh id to the files and batches that release 0.8.0 saved without one.
-
-        They belong to the mesh in which the agent last ran, and the stored id of that mesh is about to be overwritten.
-        """
-        with suppress(NoRoom):
-            self._disk.write(changes := self._disk.changes())
-            self._disk.written(changes)
+    def _may_write(self) -> bool:
+        is_stuck = self.failure and sum(map(len, self.disk.disk_pool.unsaved.values())) > BACKLOG_BYTES
+        return self._this_node.own_card().stores_cache and not (is_stuck or self._database.refusal)
 
     async def run(self, is_deleted: Callable[[str], bool]) -> None:
-        lost = [each for each in self._disk.lost if not is_deleted(each)]
+        self._is_deleted = is_deleted
+        self.disk.lost += self._migration.lost
         if self._database.refusal:
             log.warning("%s", self._database.refusal, extra={"topic": WarningTopic.STORED_FILES})
             self._this_node.mesh.warn(WarningTopic.STORED_FILES, str(self._database.refusal)[-256:])
-        elif lost or self._starts_damaged:
-            self._report_damage(lost)
-        if count := len(self._disk.set_aside):
+        if count := len(self.disk.sealed) - len(self.sealed()):
             log.warning(
-                "this laptop's files and batches of another mesh (%d) are hidden until it is a member of that mesh "
-                "again. They expire as usual; `meshinfer leave --wipe` deletes them now, with all others on this laptop",
+                "this laptop's %s of another mesh (%d) are hidden until it is a member of that mesh again. "
+                "They expire as usual; `meshinfer leave --wipe` deletes them now, with all others on this laptop",
+                self.noun,
                 count,
             )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._end_warnings)
+            self._report_losses(is_damaged=self._starts_damaged)
             while True:
                 unsaved = self._unsaved.watch()
                 with suppress(NoRoom):
@@ -123,10 +154,14 @@ class DiskCopyStorage(CopyStorage):
                 if self.failure and not self._database.refusal:
                     await trio.sleep(_RETRY_SECONDS)
                 else:
+                    await trio.sleep(0 if self.is_synchronous or not unsaved.has_changed else _PACE_SECONDS)
                     await unsaved.changed()
 
-    def note_change(self) -> None:
-        self._unsaved.notify()
+    def note_change(self, copy: RequestCopy | None = None) -> None:
+        if copy is None or self.is_on_disk(copy):
+            if copy:
+                self.disk.touch(copy)
+            self._unsaved.notify()
 
     def require_storing(self) -> None:
         if refusal := self._database.refusal:
@@ -137,6 +172,8 @@ class DiskCopyStorage(CopyStorage):
                 do="run `meshinfer cache on`, with --mesh if it is off for the whole mesh",
             )
 
+    # --- writing --------------------------------------------------------------------------------
+
     async def save(self) -> None:
         with trio.CancelScope(shield=True):  # a cancellation must not leave a finished write unrecorded
             async with self._saving:
@@ -144,10 +181,12 @@ class DiskCopyStorage(CopyStorage):
                     await self._write_all()
                 except NoRoom as error:
                     if not self.failure:
-                        log.warning("files and batches cannot be saved: %s", error)
+                        log.warning("%s cannot be saved: %s", self.noun, error)
                     self.failure = error
                     self._unsaved.notify()
-                    await self._write_deletions()
+                    if not self._database.is_damaged:
+                        with suppress(NoRoom):
+                            await self._write(self.disk.deletions())
                     raise
                 self.failure = self._database.refusal
 
@@ -155,78 +194,116 @@ class DiskCopyStorage(CopyStorage):
         try:
             await self.save()
         except NoRoom:
-            if self._disk.deletions():
+            if self.disk.deletions():
                 raise
 
-    def is_saved(self, request_id: str) -> bool:
-        return self._disk.is_saved(request_id)
+    def is_on_disk(self, copy: RequestCopy) -> bool:
+        return copy.journal.pool is self.disk.pool
 
-    async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
-        found = self._disk.unsaved(parts)
-        if saved := [part.digest for part in parts if part.digest not in found]:
-            with suppress(DatabaseDamaged):
-                found |= await self._this_node.in_thread(partial(self._disk.read, saved))
-        if missing := {part.digest for part in parts} - found.keys():
-            async with self._saving:
-                if missing & self._disk.saved_digests():
-                    await self._salvage()
-            found |= self._disk.unsaved(parts)
-            found |= await self._this_node.in_thread(partial(self._disk.read, [*missing]))
-            if not missing <= found.keys():
-                raise PeerLost("this node's copy is damaged or deleted", do="try again")
-        return [found[part.digest] for part in parts]
-
-    def follow_mesh(self, mesh_ids: Sequence[str]) -> list[RequestCopy]:
-        self.note_change()
-        return self._disk.follow_mesh(mesh_ids)
-
-    def expire(self, wall_time: float) -> bool:
-        self._discard(lambda copy: wall_time >= copy.expires_at)
-        return bool(self._disk.set_aside)
-
-    def _discard(self, is_discarded: Callable[[RequestCopy], bool]) -> list[str]:
-        if found := [key for key, (_, copy) in self._disk.set_aside.items() if is_discarded(copy)]:
-            self._disk.discard_set_aside(found)
-            self.note_change()
-        return found
+    def is_saved(self, request_id: str, *, wholly: bool = False) -> bool:
+        copy = self.store.get(request_id)
+        return copy is not None and (not self.is_on_disk(copy) or self.disk.is_saved(copy, wholly=wholly))
 
     async def _write_all(self) -> None:
+        if plain := self.disk.disk_pool.unencrypted():
+            encrypted = await self._this_node.in_thread(lambda: {it: encrypted_part(plain[it]) for it in plain})
+            self.disk.disk_pool.encrypted(encrypted)
+        if self._has_missed_part:
+            await self._salvage()
         try:
-            await self._write()
+            await self._write(self.disk.changes())
         except DatabaseDamaged:
             await self._salvage()
-            await self._write()
-        except NoRoom:
-            if not self._database.is_outdated:
-                raise
-            self._database.is_outdated = False  # there is no room for a rebuild, which the next start tries again
-            await self._write_all()
+            await self._write(self.disk.changes())
 
-    async def _write(self) -> None:
-        if changes := self._disk.changes():
-            await self._this_node.in_thread(partial(self._disk.write, changes))
-            self._disk.written(changes)
+    async def _write(self, changes: DiskChanges) -> None:
+        if changes:
+            await self._this_node.in_thread(partial(self.disk.write, changes))
+            self.disk.written(changes)
 
-    async def _write_deletions(self) -> None:
-        if not self._database.is_damaged and (changes := self._disk.deletions()):
-            with suppress(NoRoom):
-                await self._this_node.in_thread(partial(self._disk.write, changes))
-                self._disk.written(changes)
+    # --- reading --------------------------------------------------------------------------------
+
+    async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
+        found = self.disk.in_memory(parts)
+        if all(part.digest in found for part in parts):
+            return [found[part.digest] for part in parts]
+        with suppress(PeerLost):
+            return await self._this_node.in_thread(partial(self.read, parts))
+        async with self._saving:
+            if self._has_missed_part:
+                await self._salvage()
+        return await self._this_node.in_thread(partial(self.read, parts))
+
+    def read(self, parts: Sequence[ValuePart]) -> list[bytes]:
+        found: dict[bytes, bytes] = {}
+        with suppress(DatabaseDamaged):
+            found = self.disk.read(parts)
+        if missing := {part.digest for part in parts} - found.keys():
+            self._has_missed_part |= any(each in self.disk.disk_pool.addresses for each in missing)
+            raise PeerLost("this node's copy is damaged or deleted", do="try again")
+        return [found[part.digest] for part in parts]
+
+    # --- sealed copies --------------------------------------------------------------------------
+
+    def sealed(self) -> list[SavedState]:
+        return [each.state for each in self.disk.sealed.values() if not self.disk.is_foreign(each.state)]
+
+    def unseal(self, request_ids: Iterable[str], *, is_of_any_mesh: bool = False) -> list[RequestCopy]:
+        found = ((each, self.disk.sealed.get(handle_of(each))) for each in (request_ids if self.disk.sealed else ()))
+        if not (known := [each for each, it in found if it and (is_of_any_mesh or not self.disk.is_foreign(it.state))]):
+            return []
+        copies = [*filter(None, (self.disk.unseal(SessionId(each)) for each in known))]
+        self._report_losses()
+        self.note_change()
+        return copies
+
+    def follow_mesh(self, mesh_ids: Sequence[str]) -> list[RequestCopy]:
+        if mesh_ids[:1] != self.disk.mesh_ids[:1]:
+            for copy in self.disk:
+                self.note_change(copy)
+        self.disk.mesh_ids, migrated = mesh_ids, {handle_of(each): each for each in self._migration.request_ids}
+        ids = (migrated.get(each.header.handle) or self.owners.unlocked(each.header) for each in self.sealed())
+        return self.unseal(filter(None, ids))
+
+    def prune_sealed(self, is_gone: Callable[[SavedState], bool], erased: Callable[[str], set[int]]) -> bool:
+        for handle, sealed in tuple(self.disk.sealed.items()):
+            if time.time() >= sealed.state.expires_at or (
+                is_gone(sealed.state) and not self.disk.is_foreign(sealed.state)
+            ):
+                self.disk.discard_sealed(handle)
+                self.note_change()
+                continue
+            for position in erased(handle) - sealed.state.erased:
+                self.disk.erase_sealed_result(handle, position)
+                self.note_change()
+        return bool(self.disk.sealed)
+
+    # --- damage ---------------------------------------------------------------------------------
 
     async def _salvage(self) -> None:
         """Scan a corrupt database file, and drop the requests that lost data. The next save rebuilds the file."""
+        self._has_missed_part, disk = False, self.disk
         intact = (await self._this_node.in_thread(self._database.scan)).part_sizes
-        lost = self._disk.saved_digests() - intact.keys()
-        self._report_damage([*self.on_loss(lost), *self._discard(lambda copy: not lost.isdisjoint(copy.journal.parts))])
+        lost = disk.saved_names() - intact.keys()
+        digests = {digest for digest, address in disk.disk_pool.addresses.items() if address.name in lost}
+        disk.lost += map(handle_of, self.on_loss(digests))
+        for handle in [handle for handle, each in disk.sealed.items() if not lost.isdisjoint(each.state.names)]:
+            disk.discard_sealed(handle)
+            disk.lost.append(handle)
+        self._report_losses(is_damaged=True)
         self.note_change()
 
-    def _report_damage(self, lost: Sequence[str]) -> None:
-        text = "the file with this laptop's files and batches was damaged, and its readable ones were kept"
-        if lost:
-            text += f". {len(lost)} could not be read, and only another laptop's copy restores them"
-        log.warning("%s", text, extra={"topic": WarningTopic.STORED_FILES})
-        self._this_node.mesh.warn(WarningTopic.STORED_FILES, text)
-        self._damages.notify()
+    def _report_losses(self, *, is_damaged: bool = False) -> None:
+        if (is_deleted := self._is_deleted) is None:  # `run` will report them
+            self._starts_damaged |= is_damaged
+            return
+        count, self.disk.lost = sum(not is_deleted(each) for each in self.disk.lost), []
+        if count or is_damaged:
+            text = f"the file with this laptop's {self.noun} was damaged, and its readable ones were kept"
+            text += f". {count} could not be read, and only another laptop's copy restores them" if count else ""
+            log.warning("%s", text, extra={"topic": WarningTopic.STORED_FILES})
+            self._this_node.mesh.warn(WarningTopic.STORED_FILES, text)
+            self._damages.notify()
 
     async def _end_warnings(self) -> None:
         damages = self._damages.watch(from_start=True)

@@ -16,7 +16,7 @@ from meshinfer.wire.detached import JournalUpdate, JournalVersion, RequestHeader
 from meshinfer.wire.requests import Waiting
 
 MEMORY_BYTES = 192 * MIB
-"""Memory limit for all background and stored responses that a node holds.
+"""Memory limit for the responses that no disk holds, and again for the logs of those on disk.
 
 A coding agent's conversation takes 0.1 to 1 MB, a photo about 4 MB, and a streamed token about 250 bytes.
 """
@@ -79,8 +79,6 @@ class RequestCopy:
     is_dropped: bool = False
     is_evicted: bool = False
     """Whether the copy was dropped without a deletion, so that other nodes may still have the request."""
-    is_own: bool = False
-    """Whether this laptop's owner made the request here. Unlike `header.laptop_id`, this survives a new node id."""
     successor: NodeId | None = None
     """The node that took over the request, if this node has stepped down but has no room for that node's log."""
 
@@ -105,17 +103,21 @@ class RequestCopy:
 
     @property
     def expires_at(self) -> float:
-        return self.touched_at + self.header.life_seconds + (0 if self.journal.is_ended else self.header.unread_seconds)
+        return self.header.expires_at(self.touched_at, is_ended=self.journal.is_ended)
 
     @property
     def size_bytes(self) -> int:
         """The size of the request's log and data chunks, including chunks that it shares with other requests."""
         return len(self.journal.data) + self.journal.part_bytes
 
-    def learn_laptop(self, laptop_id: str) -> None:
-        """Record which laptop sent the request, as a peer reports it, if an old stored header does not say."""
-        if laptop_id and not self.header.laptop_id:
-            self.header = replace(self.header, laptop_id=laptop_id)
+    def learn(self, other: RequestHeader) -> bool:
+        """Take the laptop and the locks that a header from an earlier release lacks. Returns whether there were any."""
+        own = self.header
+        best = max(own, other, key=lambda each: (bool(each.laptop_lock), bool(each.laptop_id)))
+        if best is not own or (other.key_lock and not own.key_lock):
+            laptop_id, key_lock = best.laptop_id or own.laptop_id, own.key_lock or other.key_lock
+            self.header = replace(own, laptop_id=laptop_id, laptop_lock=best.laptop_lock, key_lock=key_lock)
+        return self.header is not own
 
     def mark_out_of_sync(self, follower: FollowerState) -> None:
         """Remove a follower from the in-sync set, so that commits no longer wait for it.
@@ -152,9 +154,9 @@ class CopyStore:
     def with_handle(self, handle: str) -> RequestCopy | None:
         return self._by_handle.get(handle)
 
-    def new_journal(self, client_key_id: str) -> Journal:
-        """A journal that counts towards this key's share until it is closed."""
-        return Journal(self.pool, self._accounts[client_key_id])
+    def new_journal(self, header: RequestHeader) -> Journal:
+        """A journal that counts towards its key's share until it is closed."""
+        return Journal(self.pool, self._accounts[header.client_key_id])
 
     def add(self, copy: RequestCopy) -> None:
         self._by_id[copy.request_id] = self._by_key[copy.header.client_key_id][copy.request_id] = copy
@@ -167,17 +169,17 @@ class CopyStore:
         copy.is_dropped = True
 
     @property
-    def used_bytes(self) -> int:
-        return self.pool.size_bytes
-
-    @property
     def is_overfull(self) -> bool:
         """Whether the store exceeds its size or count limit, so that requests must be evicted."""
-        return self.pool.size_bytes > self.limit_bytes or len(self._by_id) > MAX_COPIES
+        return self._is_too_large or len(self._by_id) > MAX_COPIES
+
+    @property
+    def _is_too_large(self) -> bool:
+        return self.pool.size_bytes > self.limit_bytes or self.pool.log_bytes > MEMORY_BYTES
 
     def usage(self, size_bytes: int, client_key_id: str) -> StoreUsage:
         """The store's usage if this key added `size_bytes`."""
-        total, own = self.used_bytes + size_bytes, self._accounts[client_key_id].size_bytes + size_bytes
+        total, own = self.pool.size_bytes + size_bytes, self._accounts[client_key_id].size_bytes + size_bytes
         of_keys = total - (self._accounts[""].size_bytes if client_key_id else own)
         return StoreUsage(self.limit_bytes, total, own, of_keys, is_owner=not client_key_id)
 
@@ -226,11 +228,11 @@ class CopyStore:
         """
         queues: dict[str, Iterator[RequestCopy]] = {}
         keys = [key for key, copies in self._by_key.items() if copies]
-        while keys and self.is_overfull:
+        while keys and (self._is_too_large or len(self._by_id) > MAX_COPIES):
             key = max(keys, key=self._eviction_rank)
             if key not in queues:
                 ended = [each for each in self._by_key[key].values() if each.journal.is_ended]
-                if self.pool.size_bytes > self.limit_bytes:
+                if self._is_too_large:
                     ended.sort(key=lambda each: (each.touched_at - now) * each.size_bytes)
                 queues[key] = iter(ended)
             if copy := next(queues[key], None):
@@ -239,7 +241,7 @@ class CopyStore:
                 keys.remove(key)
 
     def _eviction_rank(self, key: str) -> tuple[bool, float]:
-        if self.pool.size_bytes > self.limit_bytes:
+        if self._is_too_large:
             share = self._accounts[key].size_bytes / max(1, self.limit_bytes)
         else:
             share = len(self._by_key[key]) / MAX_COPIES

@@ -16,7 +16,7 @@ import msgspec
 
 from meshinfer.base.ids import handle_of
 from meshinfer.system.files import read_state, write_atomically
-from meshinfer.wire.detached import RequestHeader, Tombstone, request_of_result_file
+from meshinfer.wire.detached import RequestHeader, Tombstone, request_of_result_file, result_file_ids
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +54,10 @@ class Tombstones:
     def has_deleted(self, named: str) -> bool:
         """Whether the request or the result file with this id is deleted, whoever owns it."""
         return handle_for(named) in self._expiry
+
+    def erased_results(self, handle: str) -> set[int]:
+        """The positions in `RESULT_FILES` of a batch's deleted result files."""
+        return {position for position, name in enumerate(result_file_ids(handle)) if name in self._expiry}
 
     def names(self) -> list[str]:
         return list(self._expiry)

@@ -24,6 +24,7 @@ from meshinfer.mesh.addresses import worth_dialling
 from meshinfer.mesh.own_card import MAX_OUTBIDS, OwnCard
 from meshinfer.system.terminal import command_line
 from meshinfer.topology.card import NodeCard
+from meshinfer.transport.owner_identity import IDENTITY_FILE, OWNER_FILE
 from meshinfer.wire.warning_topics import WarningTopic
 
 log = logging.getLogger(__name__)
@@ -113,9 +114,10 @@ class KeyCopies:
             self._found[address] = now
         if is_known:
             return
+        files = command_line(*(str(self._home / name) for name in (IDENTITY_FILE, OWNER_FILE)))
         message = (
             f"another agent runs with this node's key at {address}; other nodes see the two as one. "
-            f"Stop one of them, run `rm {command_line(str(self._home / 'identity.key'))}` on its machine, and start it again"
+            f"Stop one of them, run `rm {files}` on its machine, and start it again"
         )
         log.error("%s", message)
         self._own_card.warn(WarningTopic.KEY_COPY, message[:MAX_WARNING])

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, finite, sized
-from meshinfer.base.ids import handle_of
+from meshinfer.base.ids import SessionId, handle_of
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId, WireSessionId
 from meshinfer.topology.cache_rules import Stamp
 from meshinfer.wire.requests import Waiting
@@ -14,6 +14,7 @@ from meshinfer.wire.requests import Waiting
 COPY = "detached/copy"
 FIND = "detached/find"
 SUMMARIES = "detached/summaries"
+UNSEAL = "detached/unseal"
 
 
 def method_for(method: str, topic: str) -> str:
@@ -51,6 +52,7 @@ _KeyId = Annotated[str, sized(0, 64)]
 _AskingKey = _KeyId | None
 """The client key whose access rights apply to a query. Empty for the laptop's owner, None for unrestricted access."""
 _LaptopId = Annotated[str, sized(0, 128)]
+_Lock = Annotated[bytes, sized(0, 96)]
 _PartDigest = Annotated[bytes, sized(16, 16)]
 
 
@@ -58,7 +60,8 @@ _PartDigest = Annotated[bytes, sized(16, 16)]
 class RequestHeader:
     """The immutable metadata of a detached request: one that outlives its client's connection and its origin."""
 
-    request_id: WireSessionId
+    request_id: Annotated[SessionId, sized(0, 64)]
+    """Empty in a sealed header."""
     kind: Annotated[str, sized(1, 64)]
     """The route that received the request, which determines the format of its events."""
     client_key_id: _KeyId
@@ -69,15 +72,29 @@ class RequestHeader:
     unread_seconds: _Seconds = 0.0
     """How long the request may run without a reader before it is cancelled."""
     laptop_id: _LaptopId = ""
-    """The node whose owner sent the request. Empty if a client key sent it, or if the node is unknown."""
+    """The laptop that received the request (`transport.owner_identity`). Releases up to 0.10.0 may have left it empty."""
     cleared_at: Stamp | None = None
     """When `cache clear` last ran before the request. Only releases up to 0.9.0 set it (`CacheRules.erased_at`)."""
     needs_sender: bool = False
-    """Whether the request is a batch for a model that exists only on the node `laptop_id`. No other node may run it."""
+    """Whether the request is a batch for a model that exists only on the laptop `laptop_id`. No other may run it."""
+    is_durable: bool = True
+    """Whether a disk may hold the request."""
+    laptop_lock: _Lock = b""
+    """The id, encrypted with the secret of the laptop that received the request."""
+    key_lock: _Lock = b""
+    """The id, encrypted with the client's key that sent the request."""
+    sealed_handle: Annotated[str, sized(0, 64)] = ""
 
     @property
     def handle(self) -> str:
-        return handle_of(self.request_id)
+        return self.sealed_handle or handle_of(self.request_id)
+
+    def sealed(self) -> RequestHeader:
+        """This header as a disk holds it."""
+        return replace(self, request_id=SessionId(""), sealed_handle=self.handle)
+
+    def expires_at(self, touched_at: float, *, is_ended: bool) -> float:
+        return touched_at + self.life_seconds + (0 if is_ended else self.unread_seconds)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -110,6 +127,8 @@ class JournalUpdate:
     waiting: Waiting | None = None
     size_bytes: _Count = 0
     """The journal's total size with its large data. A node without room can thus refuse it before evicting anything."""
+    must_save: bool = False
+    """Whether only a copy on disk may be acknowledged, because the origin is being removed and will delete its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,8 +152,8 @@ class JournalAck:
     is_cancelled: bool = False
     unlisted: Annotated[tuple[WireNodeId, ...], sized(0, MAX_FOLLOWERS)] = ()
     """Nodes that hold a copy of the journal from before a takeover, but are missing from the update's `holders`."""
-    laptop_id: _LaptopId = ""
-    """The node whose owner sent the request, in case the origin's stored `RequestHeader` lacks that field."""
+    header: RequestHeader | None = None
+    """This node's header, if it differs from the update's. That of an earlier release may lack its laptop and locks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +187,8 @@ class FindRequest:
 
     request_ids: Annotated[tuple[WireSessionId, ...], sized(1, MAX_BATCH)]
     client_key_id: _AskingKey = None
+    laptop_id: _LaptopId = ""
+    """The laptop at which that caller asks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +217,8 @@ class SummariesRequest:
     after: Annotated[str, sized(0, 64)] = ""
     is_brief: bool = False
     """Whether to omit each journal's first and last event, which for a response can exceed the message size limit."""
+    laptop_id: _LaptopId = ""
+    """The laptop at which the caller asks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,3 +242,17 @@ class RequestSummary:
 class SummariesReply:
     summaries: Annotated[tuple[RequestSummary, ...], sized(0, MAX_BATCH)] = ()
     continues_after: Annotated[str, sized(0, 64)] = ""
+
+
+@dataclass(frozen=True, slots=True)
+class UnsealRequest:
+    """Gives a node the ids of some of its sealed copies, or asks for a page of their headers, sorted by handle."""
+
+    request_ids: Annotated[tuple[WireSessionId, ...], sized(0, MAX_BATCH)] = ()
+    after: Annotated[str, sized(0, 64)] | None = ""
+    """None asks for no headers."""
+
+
+@dataclass(frozen=True, slots=True)
+class SealedReply:
+    headers: Annotated[tuple[RequestHeader, ...], sized(0, MAX_BATCH)] = ()

@@ -19,9 +19,18 @@ class WarningTopic(StrEnum):
     SMALL_PACKETS = "small packets"
     STORED_FILES = "stored files"
     ONE_COPY = "one copy"
+    SEALED_BATCHES = "sealed batches"
+    SEALED_RESPONSES = "sealed responses"
 
 
 NETWORK_TOPICS = (WarningTopic.LAN_ACCESS, WarningTopic.FIREWALL, WarningTopic.NO_PATH, WarningTopic.STALLED_LINK)
 """The warning topics that explain why a node cannot reach any other node."""
-LASTING_TOPICS = (*NETWORK_TOPICS, WarningTopic.MESH_NAME, WarningTopic.SMALL_PACKETS, WarningTopic.ONE_COPY)
+LASTING_TOPICS = (
+    *NETWORK_TOPICS,
+    WarningTopic.MESH_NAME,
+    WarningTopic.SMALL_PACKETS,
+    WarningTopic.ONE_COPY,
+    WarningTopic.SEALED_BATCHES,
+    WarningTopic.SEALED_RESPONSES,
+)
 """Warnings that stay on a node's card while their cause lasts. Trust the card for these: the log may be outdated."""

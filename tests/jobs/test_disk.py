@@ -12,19 +12,22 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
-from meshinfer.base.ids import SessionId
+from meshinfer.base.ids import SessionId, handle_of
 from meshinfer.jobs import database
-from meshinfer.jobs.disk import DiskStore
 from meshinfer.jobs.journal import value_of
+from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.storage import DiskCopyStorage
 from meshinfer.jobs.store import RequestCopy
-from meshinfer.wire.detached import JournalVersion, RequestHeader
+from meshinfer.transport.owner_identity import OwnerIdentity
+from meshinfer.wire.detached import BATCH, JournalVersion, RequestHeader
 
 PAGE = 4096
+ORIGIN_OF_0_8_0 = "12D3KooWDBJi117KCM45YrtVswSHohYLr1m1Vg3JySRxySaFmEKh"
 Contents = dict[str, bytes]
 
 
@@ -72,6 +75,9 @@ class StoredHome:
 
     home: Path
     warnings: list[str] = field(default_factory=list[str])
+    laptop: str = "own"
+    traces: dict[str, set[bytes]] = field(default_factory=dict[str, set[bytes]])
+    """Bytes by which the file's rows of a request or a value are recognised."""
 
     def __post_init__(self) -> None:
         async def in_thread(function: Callable[[], Any]) -> Any:
@@ -83,8 +89,11 @@ class StoredHome:
             in_thread=in_thread,
             mesh=SimpleNamespace(warn=lambda _topic, text: self.warnings.append(text)),
         )
-        self.storage = DiskCopyStorage(cast("Any", node))
-        self.store = cast("DiskStore", self.storage.store)
+        self.storage = DiskCopyStorage(
+            cast("Any", node), OwnerKeys(OwnerIdentity(self.laptop, f"secret of {self.laptop}"))
+        )
+        self.store, self.storage._is_deleted = self.storage.disk, lambda _: False
+        self.lost = [*self.store.lost]
         self.storage.on_loss = self._lose
 
     def _lose(self, digests: set[bytes]) -> list[str]:
@@ -93,13 +102,29 @@ class StoredHome:
         return lost
 
     def add(self, name: str, *, is_ended: bool = True) -> RequestCopy:
-        header, journal = RequestHeader(SessionId(name), "file", "", "", 3600), self.store.new_journal("")
+        header = self.storage.owners.received(
+            RequestHeader(SessionId(name), "file" if is_ended else BATCH, "", "", 3600)
+        )
+        journal = self.store.new_journal(header)
         self.store.add(copy := RequestCopy(header, JournalVersion(1, cast("Any", "node")), journal, 0, is_origin=True))
         journal.put("content", [value_of(content_of(name))], is_kept=is_ended)
         journal.add_event(f"<head of {name}>".encode() * (400 if name.endswith("7") else 1))
         if is_ended:
             journal.end("complete")
         return copy
+
+    async def save(self) -> None:
+        for copy in self.store:
+            self.storage.note_change(copy)
+        await self.storage.save()
+        self.note_traces()
+
+    def note_traces(self) -> None:
+        addresses = self.store.disk_pool.addresses
+        for name in ("output", "errors", "second", *(copy.request_id for copy in self.store)):
+            if name not in self.traces and (address := addresses.get(value_of(content_of(name))[0].digest)):
+                encrypted = self.store.database.read([address.name]).get(address.name, address.name)
+                self.traces[name] = {address.name, encrypted[:32], handle_of(name).encode()}
 
     def delete(self, *names: str) -> None:
         for copy in filter(None, map(self.store.get, names)):
@@ -114,7 +139,8 @@ class StoredHome:
         return found
 
     def has_bytes_of(self, name: str) -> bool:
-        return any(f" {name}>".encode() in path.read_bytes() for path in self.home.rglob("*.*") if path.is_file())
+        files = [path.read_bytes() for path in self.home.rglob("*.*") if path.is_file()]
+        return any(trace in data for trace in self.traces[name] for data in files)
 
 
 def content_of(name: str) -> bytes:
@@ -138,7 +164,7 @@ async def history(stored: StoredHome) -> AsyncIterator[None]:
     yield
     batch.erase(0)
     yield
-    stored.store.database.is_outdated = True
+    stored.store.database.scan()
     yield
     stored.delete("small file", "batch")
     yield
@@ -149,7 +175,7 @@ async def test_a_crash_at_each_write_leaves_whole_copies_of_before_or_after_it(t
     async for _ in history(stored):
         crashes: list[Path] = []
         disk.before_statement = lambda: crashes.append(shutil.copytree(stored.home, tmp_path / str(next(numbers))))  # noqa: B023
-        await stored.storage.save()
+        await stored.save()
         disk.before_statement = lambda: None
         after = await stored.contents()
         for home in crashes:
@@ -170,11 +196,11 @@ async def test_a_failure_at_each_write_is_made_up_by_the_next(tmp_path: Path, di
         async for _ in history(stored):
             disk.before_statement = fail_once
             with suppress(NoRoom):
-                await stored.storage.save()
+                await stored.save()
             disk.before_statement = lambda: None
             if stored.storage.failure:
                 assert not StoredHome(stored.home).store.lost
-                await stored.storage.save()
+                await stored.save()
                 assert await StoredHome(stored.home).contents() == await stored.contents()
         assert not any(map(stored.has_bytes_of, ("large file", "batch", "output", "errors")))
         if next(numbers) <= failing:
@@ -194,12 +220,12 @@ async def test_damage_in_each_kind_of_page_costs_only_its_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_checked_at_start: bool
 ):
     monkeypatch.setattr(database, "_CHECKED_BYTES", 2**30 * is_checked_at_start)
-    stored, names = StoredHome(tmp_path / "home"), ["large", *(f"file {each:027}" for each in range(120))]
+    stored, names = StoredHome(tmp_path / "home"), ["large", *(f"file {each:027}" for each in range(200))]
     for name in (*names, "large secret", "secret"):
         stored.add(name)
-    await stored.storage.save()
+    await stored.save()
     stored.delete("large secret", "secret")
-    await stored.storage.save()
+    await stored.save()
     data = stored.store.database.path.read_bytes()
     kinds = pages_by_kind(data)
     assert {first for _, first in kinds} == {0, 2, 5, 10, 13}
@@ -209,28 +235,28 @@ async def test_damage_in_each_kind_of_page_costs_only_its_rows(
     for index, page, rest in (*cases, (len(data) // PAGE - 1, b"", b"")):
         stored.store.database.path.write_bytes(data[: index * PAGE] + page + rest)
         damaged = StoredHome(stored.home)
-        found = await damaged.contents()
+        found, damaged.traces = await damaged.contents(), stored.traces
         assert found == {name: content_of(name) for name in found.keys() & names}
         assert len(found) >= len(names) - 60 * (index in has_rows), index
-        assert len(found) == len(names) or damaged.store.lost or damaged.warnings
+        assert len(found) == len(names) or damaged.lost or damaged.warnings
         damaged.delete(first := next(name for name in found if name != "large"))
-        await damaged.storage.save()
+        await damaged.save()
         del found[first]
         assert await StoredHome(stored.home).contents() == found
         assert not damaged.has_bytes_of(first)
 
 
 async def test_rows_on_free_pages_are_not_salvaged(tmp_path: Path):
-    stored = StoredHome(tmp_path)
+    stored, kept = StoredHome(tmp_path), handle_of("kept")
     for name in ("kept", *(f"file {each}" for each in range(100))):
         stored.add(name)
-    await stored.storage.save()
+    await stored.save()
     with closing(sqlite3.connect(stored.store.database.path)) as file:
         file.executescript(
-            "PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE old AS SELECT * FROM requests WHERE id != 'kept';"
-            "DELETE FROM requests WHERE id != 'kept'; DROP TABLE old"
+            f"PRAGMA auto_vacuum = INCREMENTAL; CREATE TABLE old AS SELECT * FROM requests WHERE id != '{kept}';"
+            f"DELETE FROM requests WHERE id != '{kept}'; DROP TABLE old"
         )
-    assert stored.store.database.scan().states.keys() == {"kept"}
+    assert stored.store.database.scan().states.keys() == {kept}
 
 
 async def test_a_running_batch_goes_on_before_its_damaged_result(tmp_path: Path):
@@ -239,24 +265,24 @@ async def test_a_running_batch_goes_on_before_its_damaged_result(tmp_path: Path)
     for name in ("first", "second"):
         batch.put(name, [value_of(content_of(name))], is_kept=True)
         batch.add_event(b"progress")
-    await stored.storage.save()
+    await stored.save()
     path = stored.store.database.path
-    path.write_bytes(path.read_bytes().replace(b"of second", b"of sekond"))
+    path.write_bytes(path.read_bytes().replace(max(stored.traces["second"], key=len), bytes(32)))
     await StoredHome(tmp_path).storage.save()
     assert await StoredHome(tmp_path).contents() == {"batch": content_of("batch") + content_of("first")}
 
 
 async def test_rows_that_sqlite_has_moved_leave_no_bytes(tmp_path: Path):
-    """With this seed, `secure_delete` alone leaves six deleted rows in SQLite 3.40."""
+    """`secure_delete` alone leaves some in SQLite 3.40."""
     stored, rng, names = StoredHome(tmp_path), random.Random(4), [f"file {each}" for each in range(300)]
     for name in names:
         stored.add(name)
-    await stored.storage.save()
+    await stored.save()
     rng.shuffle(names)
     while len(names) > 20:
         gone, names = names[:20], names[20:]
         stored.delete(*gone)
-        await stored.storage.save()
+        await stored.save()
         assert not any(map(stored.has_bytes_of, gone))
     assert await StoredHome(tmp_path).contents() == {name: content_of(name) for name in names}
 
@@ -265,11 +291,12 @@ async def test_a_full_disk_still_deletes_but_keeps_what_saved_journals_need(tmp_
     stored = StoredHome(tmp_path)
     stored.add("file")
     batch = stored.add("batch", is_ended=False).journal
-    await stored.storage.save()
+    await stored.save()
     disk.is_full = True
     batch.put("results", [value_of(content_of("large result"))], is_kept=True)
     batch.end("complete")
     stored.delete("file")
+    stored.store.touch(stored.store.get("batch"))
     await stored.storage.save_deletions()
     assert stored.storage.failure
     assert not stored.has_bytes_of("file")
@@ -279,22 +306,22 @@ async def test_a_full_disk_still_deletes_but_keeps_what_saved_journals_need(tmp_
 async def test_a_damaged_file_is_served_and_removed_on_a_full_disk(tmp_path: Path, disk: FaultyDisk):
     stored = StoredHome(tmp_path)
     stored.add("large file")
-    await stored.storage.save()
+    await stored.save()
     path = stored.store.database.path
     path.write_bytes(bytes(PAGE) + path.read_bytes()[PAGE:])
     disk.is_full, stored = True, StoredHome(tmp_path)
     with pytest.raises(NoRoom):
-        await stored.storage.save()
+        await stored.save()
     assert await stored.contents() == {"large file": content_of("large file")}
     stored.delete("large file")
-    await stored.storage.save()
+    await stored.save()
     assert not list(path.parent.glob("batches.*"))
 
 
 async def test_a_file_that_was_cut_to_nothing_counts_as_damaged(tmp_path: Path):
     stored = StoredHome(tmp_path)
     stored.add("small file")
-    await stored.storage.save()
+    await stored.save()
     stored.store.database.path.write_bytes(b"")
     assert StoredHome(tmp_path).store.database.is_damaged
 
@@ -302,11 +329,11 @@ async def test_a_file_that_was_cut_to_nothing_counts_as_damaged(tmp_path: Path):
 async def test_the_file_of_a_later_release_stays_untouched(tmp_path: Path):
     stored = StoredHome(tmp_path)
     stored.add("file")
-    await stored.storage.save()
+    await stored.save()
     with closing(sqlite3.connect(path := stored.store.database.path)) as file:
-        file.execute("PRAGMA user_version = 3")
+        file.execute("PRAGMA user_version = 4")
     data, stored = path.read_bytes(), StoredHome(tmp_path)
-    await stored.storage.save()
+    await stored.save()
     with pytest.raises(Refused, match="later release"):
         stored.storage.require_storing()
     assert path.read_bytes() == data
@@ -317,11 +344,61 @@ async def test_the_file_of_0_8_0_belongs_to_the_mesh_in_which_it_last_ran(tmp_pa
     shutil.copytree(Path(__file__).parents[1] / "releases/data/0.8.0/home/batches", tmp_path / "batches")
     for mesh_id in (last_mesh, "mesh"):
         (tmp_path / "client-keys-mesh").write_text(mesh_id, encoding="ascii")
-        stored = StoredHome(tmp_path)
-        await stored.storage.save()
+        stored = StoredHome(tmp_path, laptop=ORIGIN_OF_0_8_0)
+        await stored.save()
         assert not stored.store.lost
-        assert (bool(await stored.contents()), bool(stored.store.set_aside)) == (
+        assert (bool(await stored.contents()), bool(stored.store.sealed)) == (
             last_mesh == "mesh",
             last_mesh != "mesh",
         )
     assert not StoredHome(tmp_path).store.database.is_outdated
+
+
+async def test_an_old_file_stays_whole_until_there_is_room_to_encrypt_it(tmp_path: Path, disk: FaultyDisk):
+    shutil.copytree(Path(__file__).parents[1] / "releases/data/0.10.0/home/batches", tmp_path / "batches")
+    before, disk.is_full = (path := tmp_path / "batches" / "batches.sqlite").read_bytes(), True
+    with pytest.raises(Refused, match="must be encrypted"):
+        StoredHome(tmp_path).storage.require_storing()
+    assert b"custom_id" in before == path.read_bytes()
+    disk.is_full = False
+    stored = StoredHome(tmp_path)
+    stored.storage.follow_mesh([each.state.mesh_id for each in stored.store.sealed.values()])
+    contents = await stored.contents()
+    assert any(b"custom_id" in each for each in contents.values())
+    assert not any(each.encode() in path.read_bytes() for each in ("custom_id", *contents))
+
+
+async def test_a_sealed_copy_opens_only_with_its_id_and_is_deleted_without_it(tmp_path: Path):
+    stored = StoredHome(tmp_path)
+    for name in ("file", "other"):
+        stored.add(name)
+    batch = stored.add("batch", is_ended=False).journal
+    batch.put("results", [value_of(content_of("output")), value_of(content_of("errors"))], is_kept=True)
+    batch.end("complete")
+    await stored.save()
+    other = StoredHome(tmp_path, laptop="other", traces=stored.traces)
+    assert (await other.contents(), len(other.storage.sealed())) == ({}, 3)
+
+    gone, erased = handle_of("other"), {handle_of("batch"): {0}}
+    with mock.patch("time.time", return_value=0):
+        other.storage.prune_sealed(lambda it: it.header.handle == gone, lambda handle: erased.get(handle, set()))
+    await other.save()
+    assert [other.has_bytes_of(each) for each in ("file", "other", "output", "errors")] == [True, False, False, True]
+    (other := StoredHome(tmp_path, laptop="other")).storage.unseal(["batch", "other"])
+    assert await other.contents() == {"batch": content_of("errors")}
+
+    other.storage.prune_sealed(lambda _: False, lambda _: set())  # by the real clock, the file has expired
+    await other.save()
+    assert not stored.has_bytes_of("file")
+
+
+async def test_one_text_under_two_keys_ends_up_stored_once(tmp_path: Path):
+    (stored := StoredHome(tmp_path)).add("file")
+    await stored.save()
+    other = StoredHome(tmp_path, laptop="other")
+    other.add("batch", is_ended=False).journal.put("input", [value_of(content_of("file"))])
+    await other.save()
+    other.storage.unseal(["file"])
+    await other.save()
+    assert len(other.store.database.load().part_sizes) == 2
+    assert await StoredHome(tmp_path).contents() == {"file": content_of("file")}

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.ids import NodeId, SessionId
-from meshinfer.jobs import disk
-from meshinfer.jobs.disk import DiskStore
+from meshinfer.jobs import quotas
+from meshinfer.jobs.database import CopyDatabase, SavedRows
 from meshinfer.jobs.effects import CopyPeer, CopyView
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ledger import CopyLedger
@@ -28,6 +28,10 @@ def ledger_of(store: CopyStore) -> CopyLedger:
     ledger = CopyLedger(store, Tombstones(None), operator.eq)
     ledger.follow_peers(PEERS, VIEW)
     return ledger
+
+
+def batch_store(directory: Path, limit_bytes: int = quotas.BATCH_BYTES) -> CopyStore:
+    return quotas.BatchStore(CopyDatabase(directory), SavedRows(), limit_bytes)
 
 
 def header_of(name: str, key_id: str = "") -> RequestHeader:
@@ -50,9 +54,9 @@ def test_a_guests_responses_evict_only_its_own():
 
 
 def test_the_number_of_files_is_limited_at_admission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(disk, "MAX_COPIES", 2)
+    monkeypatch.setattr(quotas, "MAX_COPIES", 2)
     monkeypatch.setattr("meshinfer.jobs.store.MAX_COPIES", 2)
-    ledger = ledger_of(DiskStore(tmp_path))
+    ledger = ledger_of(batch_store(tmp_path))
     batch = ledger.open(header_of("batch"), VIEW, is_copied=True)
     keep(ledger, "last", 10)
     assert not ledger.store.admits(10, "")
@@ -61,14 +65,14 @@ def test_the_number_of_files_is_limited_at_admission(tmp_path: Path, monkeypatch
 
 
 def test_uploads_and_reserved_results_count_towards_a_keys_share(tmp_path: Path):
-    ledger = ledger_of(store := DiskStore(tmp_path, 90_000))
+    ledger = ledger_of(store := batch_store(tmp_path, 90_000))
     upload = ledger.begin_upload(header_of("upload", "guest"))
     upload.put("", [value_of(bytes(15_000))])
     ledger.open(header_of("batch", "guest"), VIEW, is_copied=True).journal.reserve(14_000)
     assert (store.admits(2000, "guest"), store.usage(2000, "guest").admits_results) == (False, False)
     assert store.admits(30_000, "")
     ledger.follow_privacy(CopyPrivacy(removed_keys=frozenset(["guest"])))
-    assert (upload.is_closed, store.used_bytes) == (True, 0)
+    assert (upload.is_closed, store.pool.size_bytes) == (True, 0)
 
 
 @pytest.mark.parametrize(("key_id", "status"), [("", "held"), ("guest", "full")])
@@ -76,12 +80,14 @@ def test_a_backup_refuses_a_copy_beyond_its_keys_share(tmp_path: Path, key_id: s
     update = JournalUpdate(
         header_of("a", key_id), JournalVersion(1, NodeId("one")), (), 0, 9, 0, b"", size_bytes=50_000
     )
-    assert ledger_of(DiskStore(tmp_path, 100_000)).receive(NodeId("one"), update, VIEW, CopyPrivacy()).status == status
+    assert (
+        ledger_of(batch_store(tmp_path, 100_000)).receive(NodeId("one"), update, VIEW, CopyPrivacy()).status == status
+    )
 
 
 def test_a_backup_that_has_room_does_not_call_itself_full(tmp_path: Path):
     update = JournalUpdate(header_of("a"), JournalVersion(1, NodeId("one")), (), 0, 9, 0, b"", size_bytes=10)
-    receive = partial(ledger_of(DiskStore(tmp_path, 100_000)).receive, NodeId("one"), update)
+    receive = partial(ledger_of(batch_store(tmp_path, 100_000)).receive, NodeId("one"), update)
     assert receive(replace(VIEW, is_departing=True), CopyPrivacy()).status == "refused"
     assert receive(VIEW, CopyPrivacy(stores_cache=False)).status == "off"
 
@@ -93,7 +99,7 @@ def test_a_backup_that_has_room_does_not_call_itself_full(tmp_path: Path):
 def test_one_of_two_origins_goes_on_without_room_for_both_versions(
     tmp_path: Path, size_bytes: int, has_ended: bool, status: str, is_origin: bool
 ):
-    ledger = ledger_of(DiskStore(tmp_path, 100_000))
+    ledger = ledger_of(batch_store(tmp_path, 100_000))
     own = ledger.open(header_of("batch", "guest"), VIEW, is_copied=True)
     own.journal.put("results", [value_of(bytes(29_000))], is_kept=True)
     if has_ended:

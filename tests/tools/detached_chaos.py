@@ -21,7 +21,7 @@ from meshinfer.base.errors import MeshinferError, NodeLeaving, NotFound, PeerLos
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.extras.simulator.witness import SPEED, run_repeatably
-from meshinfer.jobs.journal import bytes_of, value_of
+from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.replay import RecordedSessions
 from meshinfer.jobs.replication import ReplicatedRequests
 from meshinfer.jobs.requests import JournalWriter
@@ -47,7 +47,7 @@ class TokenWorker:
         return one == other
 
     async def resume(self, writer: JournalWriter) -> None:
-        request = msgspec.msgpack.decode(bytes_of(*writer.journal.values["request"]), type=GenerateRequest)
+        request = msgspec.msgpack.decode(*writer.read("request"), type=GenerateRequest)
         checksum, outcome, last = 0, "cancelled", b"cancelled"
         writer.add_event(b"created")
         try:

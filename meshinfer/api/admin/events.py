@@ -41,10 +41,11 @@ from meshinfer.api.http.sse import CONTENT_TYPE, UNBUFFERED, data_event
 from meshinfer.api.naming.model_lookup import names_in
 from meshinfer.api.naming.model_names import MeantModel, ModelNames
 from meshinfer.api.naming.models import entry_to_json
-from meshinfer.api.security.client_keys import ANONYMOUS, client_key_id, hash_by_id
+from meshinfer.api.security.client_keys import client_key_id, hash_by_id
 from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import InstanceId, ModelId, handle_of
+from meshinfer.jobs.ownership import ANONYMOUS
 from meshinfer.models.forms import pinned_in
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology, card_to_json

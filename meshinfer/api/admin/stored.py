@@ -12,9 +12,9 @@ from starlette.responses import JSONResponse, Response
 from meshinfer.api.backend import Backend
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.client_keys import client_key_id
+from meshinfer.base.errors import Forbidden
 from meshinfer.base.units import format_list
-from meshinfer.jobs.ownership import DataRights
-from meshinfer.jobs.requests import DetachedRequests
+from meshinfer.jobs.ownership import is_unidentified
 from meshinfer.wire.detached import BATCH, FILE, RequestHeader
 
 
@@ -31,6 +31,8 @@ class StoredAnswer(TypedDict):
     """What the caller has stored. A laptop's owner also learns what no other present laptop has, whoever sent it."""
 
     own: StoredCounts
+    away: list[str]
+    """The laptops that could not be asked, and may have more."""
     only_here: NotRequired[StoredCounts]
 
 
@@ -43,8 +45,11 @@ class StoredApi(Endpoints):
     @route("GET", "/stored", answer=StoredAnswer)
     async def _count(self, request: Request) -> Response:
         """Count the caller's files, batches and stored responses on the laptops that are present."""
-        backend, key_id = self._backend, client_key_id(request)
-        answer: StoredAnswer = {"own": await stored_by(backend, key_id)}
+        backend, key_id = self._backend, self._caller(request)
+        own, present = await stored_by(backend, key_id), backend.topology().by_id
+        members = backend.roster.roster.members if backend.roster else ()
+        away = sorted(each.called for each in members if each.node_id not in present and not each.main_node_id)
+        answer: StoredAnswer = {"own": own, "away": away}
         if not key_id:
             answer["only_here"] = _counted([*await backend.batches.only_here(), *await backend.detached.only_here()])
         return JSONResponse(answer)
@@ -52,20 +57,24 @@ class StoredApi(Endpoints):
     @route("DELETE", "/stored", answer=StoredCounts)
     async def _delete(self, request: Request) -> Response:
         """Delete the caller's files, batches and stored responses on all nodes. Running ones are stopped."""
-        deleted = list[RequestHeader]()
+        key_id, deleted = self._caller(request), list[RequestHeader]()
         for requests in (self._backend.detached, self._backend.batches):
-            deleted += (headers := await _sent_by(requests, client_key_id(request)))
+            deleted += (headers := await requests.sent_by(key_id))
             await requests.delete_all(headers)
         return JSONResponse(_counted(deleted))
+
+    def _caller(self, request: Request) -> str:
+        if is_unidentified(key_id := client_key_id(request), self._backend.detached.owners.laptop_id):
+            raise Forbidden(
+                "this request's account is unknown, so its stored data cannot be told from others'",
+                do="name a file, batch or response by its id, or use a key from `meshinfer keys add`",
+            )
+        return key_id
 
 
 async def stored_by(backend: Backend, key_id: str) -> StoredCounts:
     """Count what a client's key has stored, or this laptop's owner if the id is empty."""
-    return _counted([*await _sent_by(backend.batches, key_id), *await _sent_by(backend.detached, key_id)])
-
-
-async def _sent_by(requests: DetachedRequests, key_id: str) -> list[RequestHeader]:
-    return [each.header for each in await requests.listed(key_id, DataRights.OWN, is_brief=True)]
+    return _counted([*await backend.batches.sent_by(key_id), *await backend.detached.sent_by(key_id)])
 
 
 def _counted(headers: Iterable[RequestHeader]) -> StoredCounts:

@@ -14,7 +14,7 @@ from meshinfer.api.parameters.model_defaults import configured_text
 from meshinfer.api.parameters.thinking_budget import ThinkingBudget
 from meshinfer.api.preparation import PreparedSessions
 from meshinfer.base.errors import MeshinferError
-from meshinfer.jobs.journal import Value, bytes_of, value_of
+from meshinfer.jobs.journal import Value, value_of
 from meshinfer.jobs.replay import RecordedSessions
 from meshinfer.jobs.requests import JournalWriter
 from meshinfer.sessions.attempts import Retries
@@ -55,8 +55,8 @@ class DetachedGeneration(Generation):
         return self._sessions.generate(session)
 
     async def _prepared(self, report: trio.MemorySendChannel[GenerationEvent]) -> PreparedSessions:
-        if saved := self._writer.journal.values.get(SESSION):
-            return await self._restored(saved[0], report)
+        if SESSION in self._writer.journal.values:
+            return await self._restored(report)
         prepared = await super()._prepared(report)
         self._writer.put(SESSION, [await trio.to_thread.run_sync(self._saved, prepared)])
         return prepared
@@ -68,8 +68,10 @@ class DetachedGeneration(Generation):
         )
         return value_of(msgspec.msgpack.encode(saved))
 
-    async def _restored(self, value: Value, report: trio.MemorySendChannel[GenerationEvent]) -> PreparedSessions:
-        saved = await trio.to_thread.run_sync(lambda: msgspec.msgpack.decode(bytes_of(value), type=_Prepared))
+    async def _restored(self, report: trio.MemorySendChannel[GenerationEvent]) -> PreparedSessions:
+        saved = await trio.to_thread.run_sync(
+            lambda: msgspec.msgpack.decode(*self._writer.read(SESSION), type=_Prepared)
+        )
         self.request = replace(self.request, tools=msgspec.json.decode(saved.tools_json, type=Tools | None))
         self.warnings[:], self._dropped_messages = saved.warnings, saved.dropped_messages
         self._prompt_tokens = self.progress.prompt_tokens = len(saved.session.prompt_ids)

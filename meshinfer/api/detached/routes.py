@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
 
@@ -25,14 +26,13 @@ from meshinfer.api.http.sse import CONTENT_TYPE, UNBUFFERED, data_event, typed_e
 from meshinfer.api.http.validation import validated
 from meshinfer.api.openai.chat import state_comment
 from meshinfer.api.openai.responses.output import BackgroundDialect
-from meshinfer.api.openai.responses.store import LIFE_SECONDS, RESPONSES, StoredResponses, response_in
+from meshinfer.api.openai.responses.store import LIFE_SECONDS, RESPONSES, StoredResponses
 from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.api.spec.endpoints import EVENTS, JSON
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
 from meshinfer.base.errors import BadInput, MeshinferError, NotFound, PeerLost
 from meshinfer.base.ids import SessionId
 from meshinfer.base.units import MIB
-from meshinfer.jobs.journal import bytes_of
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import RequestHeader
 
@@ -83,6 +83,7 @@ class DetachedApi(Endpoints):
         header = RequestHeader(
             SessionId(facts.request_id), order.route, facts.client_key_id, facts.model_id, life, unread
         )
+        header = replace(header, is_durable=isinstance(dialect, BackgroundDialect))  # the page keeps its own chats
         copy = self._requests.start(header, values, partial(self._worker.run, generation, dialect), is_copied=is_copied)
         return partial(self._respond, copy, generation, account, is_stream=dialect.stream)
 
@@ -106,6 +107,7 @@ class DetachedApi(Endpoints):
             await self._requests.until(copy, lambda: SESSION in journal.values or journal.is_ended, _PREPARE_SECONDS)
             length = journal.usable
             await self._requests.until(copy, lambda: copy.released >= length, _COPY_SECONDS)
+            await self._requests.until_saved(copy.request_id)
             has_left = False
             nursery.cancel_scope.cancel()
         error = generation.error if generation.progress.output_tokens == 0 else None
@@ -184,13 +186,15 @@ class DetachedApi(Endpoints):
     async def _polled(
         self, copy: RequestCopy, account: RequestAccount, headers: Mapping[str, str] | None = None
     ) -> Response:
+        if copy.is_ended:
+            await self._requests.until_saved(copy.request_id)
         self._requests.poll(copy)
         # Send the stored JSON as it is, because parsing it would take ten times its size in memory.
         if copy.is_ended and not copy.journal.abort:
             (stored,) = copy.journal.values["response"]
             await account.reserve(sum(part.size_bytes for part in stored))
-            return Response(bytes_of(stored), headers=headers, media_type=JSON)
-        return await json_made_in_thread(partial(response_in, copy), headers=headers, account=account)
+            return Response(b"".join(await self._requests.data_of(stored)), headers=headers, media_type=JSON)
+        return await json_made_in_thread(partial(self._responses.response_in, copy), headers=headers, account=account)
 
     async def _resumed(self, copy: RequestCopy, query: _ReadQuery, account: RequestAccount) -> ASGIApp:
         await self._requests.admit(copy, query.starting_after + 1)

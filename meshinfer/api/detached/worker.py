@@ -28,13 +28,13 @@ from meshinfer.api.in_flight import InFlight
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.responses.output import BackgroundDialect
 from meshinfer.api.openai.responses.request import ResponsesApi
-from meshinfer.api.openai.responses.store import RESPONSES, json_of, result_values
+from meshinfer.api.openai.responses.store import RESPONSES, result_values
 from meshinfer.api.parameters.model_defaults import given_parameters
 from meshinfer.api.parameters.priority import priority_of
 from meshinfer.api.preparation import RequestContext
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.base.ids import ModelId
-from meshinfer.jobs.journal import RequestOutcome, Value, bytes_of, value_of
+from meshinfer.jobs.journal import RequestOutcome, Value, value_of
 from meshinfer.jobs.requests import JournalWriter
 from meshinfer.wire.model_records import ModelSettings
 from meshinfer.wire.requests import GenerationFailed, Waiting
@@ -86,18 +86,18 @@ class DetachedWorker:
         return generation
 
     async def resume(self, writer: JournalWriter) -> None:
-        order, body, request, dialect = await trio.to_thread.run_sync(self._adapt_again, writer.journal.values)
+        order, body, request, dialect = await trio.to_thread.run_sync(self._adapt_again, writer)
         await self.run(self.generation(order, body, request), dialect, writer)
 
-    def _adapt_again(
-        self, values: Mapping[str, Sequence[Value]]
-    ) -> tuple[RequestOrder, Mapping[str, Any], GenerationInput, Dialect]:
-        if "order" not in values:
+    def _adapt_again(self, writer: JournalWriter) -> tuple[RequestOrder, Mapping[str, Any], GenerationInput, Dialect]:
+        if "order" not in (values := writer.journal.values):
             raise GenerationFailed("the laptop that ran the response was lost before it had sent all of it")
-        order, body = msgspec.json.decode(bytes_of(*values["order"]), type=RequestOrder), json_of(*values["body"])
+        order = msgspec.json.decode(*writer.read("order"), type=RequestOrder)
+        body = msgspec.json.decode(*writer.read("body"))
         if order.route != RESPONSES:
             return order, body, *adapt_chat(body, order.facts)
-        request, dialect = self._responses.adapt_again(body, [*map(json_of, values["input"])], order.facts)
+        items = [*map(msgspec.json.decode, writer.read("input"))]
+        request, dialect = self._responses.adapt_again(body, items, order.facts)
         assert isinstance(dialect, BackgroundDialect)
         dialect.history = values.get("history")
         return order, body, request, dialect
@@ -117,6 +117,8 @@ class DetachedWorker:
                 generation.progress.end(last)
         except QueueFull as full:
             last = full
+        if isinstance(last, MeshinferError) and writer.goes_on_after_restart:
+            return
         generation.error = last if isinstance(last, MeshinferError) else None
         outcome, event = _last_event(last, generation, dialect, writer)
         if isinstance(dialect, BackgroundDialect):

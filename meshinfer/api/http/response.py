@@ -54,12 +54,14 @@ class GenerationResponse:
         settings: Settings,
         *,
         streams_context_error: bool = False,
+        until_stored: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
         """Create the response.
 
         With `streams_context_error`, a stream reports an overlong prompt as an event instead of an HTTP status.
+        `until_stored` is awaited with the request's id, between the dialect's last output and its sending.
         """
-        self._streams_context_error = streams_context_error
+        self._streams_context_error, self._until_stored = streams_context_error, until_stored
         self._request_id = request_id
         self._generation = generation
         self._dialect = dialect
@@ -118,7 +120,7 @@ class GenerationResponse:
                     await out.write(self._dialect.begin(self._generation.usage))
                 return await out.fail(event)
             elif event == "complete":
-                await out.write(self._dialect.complete(self._generation.usage))
+                await out.write(await self._stored(self._dialect.complete(self._generation.usage)))
                 return await out.end()
             else:
                 start = b"" if begun else self._dialect.begin(self._generation.usage)
@@ -166,7 +168,12 @@ class GenerationResponse:
         # Encode log-probabilities and echoes in a thread: 1,000 tokens with 20 alternatives each take 50 ms.
         if self._generation.request.wants_logprobs or self._generation.request.echo:
             return await out.whole(await account.in_thread(self._dialect.whole, choices, usage, model))
-        return await out.whole(self._dialect.whole(choices, usage, model))
+        return await out.whole(await self._stored(self._dialect.whole(choices, usage, model)))
+
+    async def _stored[Output](self, output: Output) -> Output:
+        if self._until_stored:
+            await self._until_stored(self._request_id)
+        return output
 
 
 def generation_headers(generation: Generation) -> dict[str, str]:

@@ -53,7 +53,7 @@ from meshinfer.api.http.protocols import KEY_HEADERS
 from meshinfer.api.http.routing import corrected, error_response
 from meshinfer.api.page import PREFIX
 from meshinfer.api.security.access import ACCESS, ApiRole, missing_key
-from meshinfer.api.security.client_keys import ANONYMOUS, KEY_PREFIX, ClientKey, account_id, hash_by_id, hash_of
+from meshinfer.api.security.client_keys import KEY_PREFIX, ClientKey, hash_by_id, hash_of
 from meshinfer.api.security.cors import (
     AllowedOrigins,
     forwarded,
@@ -69,6 +69,7 @@ from meshinfer.api.security.sign_in import CookieSigners, owners_key_at_mesh_nam
 from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
+from meshinfer.jobs.ownership import ANONYMOUS, OwnerKeys, account_id
 from meshinfer.node.records.registry import ModelRegistry
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.system.network.sockets import unmapped
@@ -141,16 +142,16 @@ class Guard:
         registry: ModelRegistry | None = None,
         signers: CookieSigners | None = None,
         tokens: FailoverTokens | None = None,
-        node_id: str = "",
+        owners: OwnerKeys | None = None,
     ) -> None:
-        """Wrap `app` with the access checks. `registry` holds the client keys.
+        """Wrap `app` with the access checks. `registry` holds the client keys' hashes, and `owners` learns the keys.
 
         Raises:
             BadInput: the API needs a key (see `require_key`), or an allowed origin or host is invalid.
         """
         require_key(settings)
         self._registry = registry or ModelRegistry()
-        self._app, self._node_id = app, node_id
+        self._app, self._owners = app, owners or OwnerKeys()
         self._is_open = settings.api_open
         self._checks_host = settings.api_open or is_loopback(settings.api_host)
         self._has_api_key = bool(settings.api_key)
@@ -248,7 +249,8 @@ class Guard:
         keys = _offered_keys(headers)
         for key in keys:
             if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and record.label:
-                return _Caller(ApiRole.GUEST, ClientKey.of(record).key_id)
+                self._owners.learn(key_id := ClientKey.of(record).key_id, key)
+                return _Caller(ApiRole.GUEST, key_id)
             if key_id := self._tokens.client_key_id(key):
                 return _Caller(ApiRole.GUEST, key_id)
         misplaced = (value for name, value in headers.items() if name.endswith(("authorization", "api-key", "apikey")))
@@ -289,7 +291,8 @@ class Guard:
             if _CONTAINERS_HOST.fullmatch(host_name(headers.get("host", ""))):
                 account = replace(account, is_container=True)
             is_owner = self._admits_all or (account.is_own and not account.is_container)
-            return _OWNER if is_owner else _Caller(ApiRole.GUEST, account_id(self._node_id, account))
+            key_id = account_id(self._owners.laptop_id, account.name, account.is_container)
+            return _OWNER if is_owner else _Caller(ApiRole.GUEST, key_id)
         is_named = any(host_name(each) in self._hosts for each in (headers.get("host", ""), forwarded(headers, "host")))
         # Any client key, even a revoked one, disables anonymous access through an allowed host. Otherwise the holder of
         # a revoked key could get in by omitting it.

@@ -14,14 +14,12 @@ from dataclasses import dataclass
 from starlette.requests import Request
 
 from meshinfer.base.errors import Forbidden, QueueFull
-from meshinfer.system.network.peer_account import PeerAccount
+from meshinfer.jobs.ownership import ANONYMOUS
 from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
 
 KEY_PREFIX = "mi-"
 """The prefix of every client key. It distinguishes them from the dummy keys that apps send to a keyless server."""
 ID_DIGITS = 16
-ANONYMOUS = "anonymous"
-"""The key id of all guests that a proxy forwards without a key. That of a local account starts with it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +58,6 @@ def hash_by_id(records: Iterable[ModelRecord], key_id: str) -> str:
 def client_key_id(request: Request) -> str:
     """Return the id of the client key that authorised the request, or an empty string for the owner."""
     return request.scope.get("state", {}).get("client_key_id", ANONYMOUS)
-
-
-def account_id(node_id: str, account: PeerAccount) -> str:
-    """The key id of a local account that is not the owner. The same uid on another laptop is another person."""
-    return f"{ANONYMOUS}-{hash_of(f'{node_id} {account.name} {account.is_container}')[:ID_DIGITS]}"
 
 
 def needs_owner(action: str, key_id: str) -> Forbidden:

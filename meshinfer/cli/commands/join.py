@@ -102,21 +102,21 @@ def _say_what_stays(place: Path, home: Path | None) -> None:
 
 
 def _keep_way_back(place: Path, home: Path | None, code: str) -> None:
-    """Keep the last mesh's code if the home has files or batches. Without it, a lone laptop could never read them."""
+    """Keep the last mesh's code if the home has stored data. Without it, a lone laptop could never read that."""
     from meshinfer.agent import other_meshes
-    from meshinfer.jobs.database import DIRECTORY, CopyDatabase
+    from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
     from meshinfer.transport.mesh_key import key_of
     from meshinfer.transport.secret_files import write_secret
 
-    if CopyDatabase(place / DIRECTORY).path.exists():
+    if any(CopyDatabase(place / each).path.exists() for each in DIRECTORIES):
         write_secret(
             path := place / other_meshes.DIRECTORY / key_of(code).mesh_id / "join-code",
             f"{code}\n".encode(),
             replace=True,
         )
         text = (
-            "If this is another mesh, it gets none of this laptop's files and batches. They stay hidden here until they "
-            f"expire. To get them, join the last mesh again, with the code in {path}. `meshinfer leave --wipe` deletes them."
+            "If this is another mesh, it gets none of this laptop's files, batches and responses. They stay hidden here "
+            f"until they expire. To get them, join the last mesh again, with the code in {path}. `meshinfer leave --wipe` deletes them."
         )
         err.print(Text(with_home(text, home)), style="yellow", soft_wrap=True)
 

@@ -28,7 +28,8 @@ def leave(
     wipe: Annotated[
         bool,
         typer.Option(
-            "--wipe", help="Then delete this laptop's prefix cache, log, files and batches, whoever sent them."
+            "--wipe",
+            help="Then delete this laptop's prefix cache, log, files, batches and responses, whoever sent them.",
         ),
     ] = False,
     yes: YesOption = False,
@@ -58,14 +59,14 @@ def leave(
 def _confirm_wipe(place: Path, api_key: str) -> None:
     """Ask before a wipe, unless it would delete only the cache."""
     from meshinfer.extras.batches.cli.jobs import stored_jobs
-    from meshinfer.jobs.database import DIRECTORY, CopyDatabase
+    from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
 
     losses, only_here = list[str](), None
     if url := api_of(place):
         with suppress(MeshinferError):
             only_here = get(url, api_key, "/stored")["only_here"]["summary"]
-    if CopyDatabase(place / DIRECTORY).path.exists():
-        losses.append("this laptop's copies of everybody's files and batches, also of other meshes")
+    if any(CopyDatabase(place / each).path.exists() for each in DIRECTORIES):
+        losses.append("this laptop's copies of everybody's files, batches and responses, also of other meshes")
     if jobs := stored_jobs(place):
         losses.append(f"what `meshinfer batch collect` needs for {format_list(job.name for job in jobs)}")
     if only_here:
@@ -78,18 +79,21 @@ def _confirm_wipe(place: Path, api_key: str) -> None:
 def _wipe(place: Path) -> None:
     from meshinfer.cli.agents.home_cache import clear_in_home
     from meshinfer.extras.batches.cli.jobs import forget_jobs
-    from meshinfer.jobs.database import DIRECTORY, CopyDatabase
+    from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
     from meshinfer.node.logs.log_file import delete_log
     from meshinfer.topology.cache_rules import ALL_MODELS
 
     if not place.is_dir():
         raise Refused(f"{place} is no agent's home", do="name the home with --home")
     with one_agent(place):  # an agent that started meanwhile would write its copies again
-        CopyDatabase(place / DIRECTORY).erase()
+        for each in DIRECTORIES:
+            CopyDatabase(place / each).erase()
         forget_jobs(place)
         delete_log(place)
         clear_in_home(place, ALL_MODELS, on_mesh=False)
-    err.print("Deleted this laptop's prefix cache, log, files and batches. Its models, settings and chats stay.")
+    err.print(
+        "Deleted this laptop's prefix cache, log, files, batches and responses. Its models, settings and chats stay."
+    )
 
 
 def restart(home: HomeOption = None) -> None:

@@ -17,9 +17,9 @@ from libp2p.peer.id import ID
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import NodeId
+from meshinfer.transport.owner_identity import IDENTITY_FILE, provide_owner
 from meshinfer.transport.secret_files import read_secret, write_secret
 
-_FILE = "identity.key"
 IDS_REMEMBERED = 4096
 """The size of each cache that converts between node ids and peer ids: twice the largest supported mesh.
 
@@ -40,7 +40,7 @@ def load_or_make_identity(home: Path) -> KeyPair:
         BadInput: the file is damaged or can be read by others. It is never replaced automatically, because
             the other nodes would see a different node.
     """
-    path = home / _FILE
+    path = home / IDENTITY_FILE
     content = read_secret(path)
     if content is None:
         made = create_new_key_pair()
@@ -63,8 +63,9 @@ def load_or_make_identity(home: Path) -> KeyPair:
 
 
 def replace_identity(home: Path) -> None:
-    """Give `home` a new identity. Raises BadInput if it is not writable."""
-    write_secret(home / _FILE, create_new_key_pair().private_key.serialize(), replace=True)
+    """Give `home` a new identity, and keep its owner's. Raises BadInput if it is not writable."""
+    provide_owner(home, node_id_of(ID.from_pubkey(load_or_make_identity(home).public_key)))
+    write_secret(home / IDENTITY_FILE, create_new_key_pair().private_key.serialize(), replace=True)
 
 
 @functools.lru_cache(maxsize=IDS_REMEMBERED)

@@ -20,12 +20,12 @@ from typer.testing import CliRunner
 from meshinfer import Node
 from meshinfer.api.http import server as http_server
 from meshinfer.api.security.access import ACCESS, ApiRole
-from meshinfer.api.security.client_keys import account_id
 from meshinfer.base.errors import Forbidden
 from meshinfer.cli.app import app
 from meshinfer.cli.conversation.autostart import preload
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.extras.coding_agents.launch import _served
+from meshinfer.jobs.ownership import account_id
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.transport.home_lock import note_api, one_agent
 from meshinfer.transport.home_secret import secret_for
@@ -79,7 +79,9 @@ async def test_a_container_with_the_same_uid_is_a_guest(tmp_path: Path, containe
 
 def test_no_two_accounts_share_their_data() -> None:
     accounts = (UNKNOWN_ACCOUNT, PeerAccount("1001"), PeerAccount("1002"), PeerAccount("1001", is_container=True))
-    assert len({account_id(laptop, each) for laptop in ("anna", "ben") for each in accounts}) == 8
+    assert (
+        len({account_id(laptop, each.name, each.is_container) for laptop in ("anna", "ben") for each in accounts}) == 8
+    )
 
 
 @pytest.fixture

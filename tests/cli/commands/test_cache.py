@@ -15,7 +15,7 @@ from meshinfer.cli.app import app
 from meshinfer.cli.commands.cache import replica_lines
 from meshinfer.cli.commands.status import pauses
 from meshinfer.cli.configuration.settings_file import settings_of
-from meshinfer.jobs.database import DIRECTORY, CopyDatabase
+from meshinfer.jobs.database import BATCHES, CopyDatabase
 from meshinfer.node.records.files import store_mesh_id
 from meshinfer.prefix_cache.blocks import BlockNames, CacheKind, KvBlock
 from meshinfer.prefix_cache.limits import CacheLimits
@@ -79,7 +79,7 @@ def test_only_a_confirmed_wipe_deletes_the_files_of_a_home(tmp_path: Path) -> No
     assert put(tmp_path, "owner/first")
     assert CliRunner().invoke(app, wipe).exit_code == 0, "a cache needs no confirmation"
     assert not list(tmp_path.rglob("*.kv"))
-    (database := CopyDatabase(tmp_path / DIRECTORY)).write([], {b"digest": b"text"}, [], [])
+    (database := CopyDatabase(tmp_path / BATCHES)).write([], {b"digest": b"text"}, [], [])
     for words in (["clear"], ["off"], ["off", "--mesh"]):
         cache(*words, "--home", tmp_path)
     refused = CliRunner().invoke(app, wipe)
@@ -89,7 +89,7 @@ def test_only_a_confirmed_wipe_deletes_the_files_of_a_home(tmp_path: Path) -> No
 
 def test_a_join_keeps_the_code_that_leads_back_to_the_files(tmp_path: Path) -> None:
     join(tmp_path, code := new_join_code().reveal())
-    CopyDatabase(tmp_path / DIRECTORY).write([], {b"digest": b"text"}, [], [])
+    CopyDatabase(tmp_path / BATCHES).write([], {b"digest": b"text"}, [], [])
     said = CliRunner().invoke(app, ["join", new_join_code().reveal(), "--home", str(tmp_path)]).output
     (kept,) = tmp_path.glob("other-meshes/*/join-code")
     assert (kept.read_text().strip(), str(kept) in said, code in said) == (code, True, False)

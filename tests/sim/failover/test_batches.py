@@ -21,11 +21,11 @@ from meshinfer.extras.batches.api.objects import LIFE_SECONDS, BatchObject, batc
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.extras.simulator.witness import SPEED
-from meshinfer.jobs.database import DIRECTORY
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.requests import JournalWriter
 from meshinfer.wire.detached import BATCH, RequestHeader, SummariesRequest
 from tests import slow_except
+from tests.tools.stored_copies import stored_text
 
 pytestmark = pytest.mark.ci
 
@@ -143,8 +143,7 @@ async def test_an_expired_batch_keeps_its_results_when_its_first_laptop_returns(
 
 
 def disks_with_results(cluster: Cluster) -> int:
-    paths = [path for node in cluster.live() for path in (node.home / DIRECTORY).glob("*.sqlite")]
-    return sum(SECRET.encode() in path.read_bytes() for path in paths)
+    return sum(SECRET.encode() in stored_text(node.home, HEADER.request_id) for node in cluster.live())
 
 
 async def test_a_batch_goes_on_without_the_cache_and_its_deletion_reaches_all_disks(autojump_clock: MockClock):

@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from meshinfer.base.errors import NotFound
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
-from meshinfer.jobs.journal import Diverged, bytes_of, value_of
+from meshinfer.jobs.journal import Diverged, value_of
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import COPY, RequestHeader
 from tests.sim.failover.test_waiting import load
@@ -109,7 +109,7 @@ async def test_a_stored_response_survives_one_laptop_after_another(autojump_cloc
             await cluster.settle(cluster.live())
         for node in cluster.live():
             copy = await requests_of(node).find(STORED.request_id, "")
-            assert bytes_of(*copy.journal.values["items"]) == CONVERSATION
+            assert requests_of(node).bytes_of(copy.journal.values["items"]) == [CONVERSATION]
 
 
 async def test_a_conversations_history_is_sent_and_held_once(autojump_clock: MockClock):

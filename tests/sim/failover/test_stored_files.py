@@ -20,6 +20,7 @@ from meshinfer.api.security.client_keys import new_key
 from meshinfer.base.errors import NoRoom, PeerLost
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
+from meshinfer.jobs.database import JournalRow
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ownership import DataRights
 from meshinfer.planning.workload import Constraints, Workload
@@ -32,6 +33,7 @@ from tests.mesh.test_name import TEAM
 from tests.prefix_cache.store_kit import KIND, conversation, put_chain, reach
 from tests.sim.failover.test_batches import HEADER, SECRET, equip, start, when_done
 from tests.sim.membership.test_removal import FIRST_CODE, without_scrypt  # noqa: F401 - a fixture
+from tests.tools.stored_copies import has_rows, stored_text, unused_parts
 
 pytestmark = pytest.mark.ci
 
@@ -55,6 +57,14 @@ async def upload(node: SimNode, name: str) -> None:
 
 def has(node: SimNode, text: str) -> bool:
     return any(text.encode() in path.read_bytes() for path in node.home.rglob("*") if path.is_file())
+
+
+def holds(node: SimNode, name: str) -> bool:
+    """Whether a node's disk has an upload. If not, it must have no trace of it."""
+    assert not has(node, f"text of {name}")
+    is_held = f"text of {name}".encode() in stored_text(node.home, name)
+    assert is_held or not (has_rows(node.home, name) or unused_parts(node.home))
+    return is_held
 
 
 async def listed(node: SimNode, least: DataRights = DataRights.BY_ID) -> set[str]:
@@ -99,7 +109,9 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
         await club.services.cache.clear("", None)
 
         laptop = await move(cluster, laptop, OTHER_CODE, club)
+        assert await laptop.services.batches.find("contract", "") is None
         assert await listed(laptop) == await listed(club) == set()
+        assert not holds(club, "contract")
         assert reach(laptop.block_store, conversation(1)) == 0
         assert not any(has(club, each) for each in ("contract", "deleted-draft", cluster.model.model_id))
 
@@ -111,7 +123,7 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
 
         laptop = await move(cluster, laptop, OTHER_CODE, None)
         await laptop.services.cache.clear("", None)
-        assert has(laptop, "contract")
+        assert holds(laptop, "contract")
         assert laptop.block_store.size_bytes == 0
 
 
@@ -232,7 +244,7 @@ async def test_a_laptop_that_rejoins_with_the_new_code_brings_its_only_copy_back
         returned = await move(cluster, removed, stays.roster.roster.code, stays, "returned")
         assert await listed(stays) == {"shared", "only"}
         assert [await listed(each, DataRights.LISTED) for each in (stays, returned)] == [{"shared"}, {"only"}]
-        assert has(stays, "text of only")
+        assert holds(stays, "only")
         assert own_models(stays) == {"poet"}
         assert returned.services.planner_client.loads.options_for(cluster.model.model_id)
 
@@ -257,8 +269,8 @@ async def test_a_removed_laptop_hands_its_copies_over_and_keeps_only_its_own(has
 
         assert await stays.services.pausing.ask_to_hand_over(removed.node_id) == (0 if has_room else 3)
         names = stays.name, "third", removed.name
-        assert [has(stays, f"text of {each}") for each in names] == [has_room] * 3
-        assert [has(removed, f"text of {each}") for each in names] == [not has_room, not has_room, True]
+        assert [holds(stays, each) for each in names] == [has_room] * 3
+        assert [holds(removed, each) for each in names] == [not has_room, not has_room, True]
 
 
 async def test_the_owner_outlasts_a_takeover_and_restarts(autojump_clock: MockClock):
@@ -290,16 +302,17 @@ async def as_of_0_9_0(
     """End an agent, and rewrite its home as that release would have it: each copy's epoch, origin and `cleared_at`."""
     cluster.kill(node)
     await node.ended.wait()
-    with closing(sqlite3.connect(node.services.batches.store.database.path)) as file, file:
+    requests, rows, parts = node.services.batches, list[JournalRow](), dict[bytes, bytes]()
+    for name, (epoch, origin, cleared_at) in copies.items():
+        header = {"request_id": name, "kind": "file", "client_key_id": "", "model_id": "", "life_seconds": 3600}
+        copy, version = requests.store.get(name), {"epoch": epoch, "origin": origin.node_id}
+        state = {"header": header | {"cleared_at": cleared_at}, "version": version, "holders": [*copy.followers]}
+        state |= {"touched_at": copy.touched_at, "is_ended": True, "is_own": origin is node and epoch == 1}
+        rows.append(JournalRow(name, msgspec.msgpack.encode(state), 0, bytes(copy.journal.data)))
+        parts |= {part.digest: part.data for part in value_of(f"<text of {name}>".encode())}
+    (database := requests.store.database).rebuild(rows, parts.items(), ())
+    with closing(sqlite3.connect(database.path)) as file, file:
         file.execute("PRAGMA user_version = 1")
-        for name, (epoch, origin, cleared_at) in copies.items():
-            state = msgspec.msgpack.decode(
-                file.execute("SELECT state FROM requests WHERE id = ?", (name,)).fetchone()[0]
-            )
-            del state["header"]["laptop_id"]
-            state["header"]["cleared_at"] = cleared_at
-            state["version"] |= {"epoch": epoch, "origin": origin.node_id}
-            file.execute("UPDATE requests SET state = ? WHERE id = ?", (msgspec.msgpack.encode(state), name))
     rules = {"mesh_id": "", "rules": {"switch": 0, "clears": [["", clear]] if clear else []}}
     (node.home / "cache-rules.json").write_text(json.dumps(rules))
 
@@ -347,7 +360,7 @@ async def test_what_a_clear_of_0_9_0_has_deleted_does_not_return_and_a_new_clear
         cluster.kill(away)
         for node in await restart_all(cluster, cleared, away):
             assert await listed(node) == {"after", "new"}
-            assert not has(node, "text of before")
+            assert not holds(node, "before")
 
 
 async def test_a_running_batch_leaves_a_removed_laptop(autojump_clock: MockClock):
@@ -365,7 +378,8 @@ async def test_a_running_batch_leaves_a_removed_laptop(autojump_clock: MockClock
         await removed.services.batches.until_copied(copy, 10)
         assert await stays.services.pausing.ask_to_hand_over(removed.node_id) == 0
         assert stays.services.batches.store.get("batch").is_origin
-        assert not has(removed, "guest's rows")
+        assert not (has_rows(removed.home, "batch"))
+        assert not (unused_parts(removed.home))
 
 
 class _IdleWorker:
@@ -382,14 +396,14 @@ async def test_a_full_backup_is_replaced_or_the_only_copy_is_reported(autojump_c
         fill_disk(full)
         for number in range(4):
             await upload(origin, f"file{number}")
-            assert has(other, f"text of file{number}")
+            assert holds(other, f"file{number}")
         database = fill_disk(other)
         await upload(origin, "only")
         await cluster.until(lambda: origin.services.this_node.own_card().warning_topic == WarningTopic.ONE_COPY)
         assert "no other laptop has room" in origin.services.this_node.own_card().warning
         del database.write
         await cluster.until(lambda: not origin.services.this_node.own_card().warning, 120)
-        assert has(other, "text of only")
+        assert holds(other, "only")
 
 
 async def test_a_file_stays_deleted_if_only_its_tombstone_was_saved(autojump_clock: MockClock):
@@ -403,7 +417,7 @@ async def test_a_file_stays_deleted_if_only_its_tombstone_was_saved(autojump_clo
         path.write_bytes(data)
         node = await cluster.restart(node)
         assert await listed(node) == {"kept"}
-        await cluster.until(lambda: not has(node, "text of deleted"))
+        await cluster.until(lambda: not has_rows(node.home, "deleted"))
 
 
 async def test_a_damaged_file_is_reported_and_restored_from_the_other_laptop(autojump_clock: MockClock):
@@ -411,10 +425,11 @@ async def test_a_damaged_file_is_reported_and_restored_from_the_other_laptop(aut
         node = cluster.nodes[0]
         await upload(node, "file")
         path, requests = node.services.batches.store.database.path, node.services.batches
-        path.write_bytes(path.read_bytes().replace(b"text of", b"text if"))
+        (encrypted,) = (database := requests.store.database).read(database.load().part_sizes).values()
+        path.write_bytes(path.read_bytes().replace(encrypted, encrypted[::-1]))
         with pytest.raises(PeerLost, match="damaged"):
             await requests.data_of(requests.store.get("file").journal.values["content"][0])
-        await cluster.until(lambda: has(node, "text of file"))
+        await cluster.until(lambda: b"text of file" in stored_text(node.home, "file"))
         assert node.services.this_node.own_card().warning_topic == WarningTopic.STORED_FILES
 
 
@@ -428,4 +443,5 @@ async def test_one_result_file_is_erased_from_all_disks_while_the_other_stays(au
         await cluster.restart(cluster.nodes[0])
         for node in cluster.live():
             assert (await node.services.batches.find(HEADER.request_id, "")).journal.is_ended
-            assert not has(node, SECRET)
+            assert SECRET.encode() not in stored_text(node.home, HEADER.request_id)
+            assert not unused_parts(node.home)

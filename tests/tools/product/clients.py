@@ -24,6 +24,7 @@ from tests.tools.product.laptops import (
     HttpReply,
 )
 from tests.tools.product.promises import BULKY_ROWS, check_error, check_wait, look_around, response_text
+from tests.tools.stored_copies import has_rows
 from tests.tools.text import tiny_tokenizer
 
 _PRIORITIES = {"priority": -100, "default": 0, "flex": 100}
@@ -357,6 +358,7 @@ async def _page_chat(history: RunHistory, rng: random.Random) -> None:
         await begun.wait()
         await laptop.call("POST", f"/v1/cancel/{_events(b''.join(pieces))[0]['id']}", key=key)
 
+    history.dropped_canaries.append(question.encode())
     history.note(f"{_who(key)} chats with {model} in the page of {laptop.name}")
     with history.demanding(model, _PRIORITIES["priority"], key) as demand:
         async with trio.open_nursery() as nursery:
@@ -372,6 +374,8 @@ async def _page_chat(history: RunHistory, rng: random.Random) -> None:
     if not is_stopped:
         check_error(history, demand, "" if is_whole else _error_code(reply) or "disconnected", reply)
     if events and "id" in events[0]:
+        is_on_disk = any(has_rows(each.node.home, events[0]["id"][-32:]) for each in history.household.laptops)
+        history.require(not is_on_disk, "privacy", "a disk has the page's chat")
         await laptop.call("DELETE", f"/v1/chat/completions/{events[0]['id']}", key=key)
     elif not is_whole:
         demand.span.end = math.inf  # it may run without its client

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 import sqlite3
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
@@ -13,6 +14,7 @@ from unittest import mock
 import trio
 
 from meshinfer.base.units import MIB
+from meshinfer.jobs.database import DIRECTORIES
 from tests.tools.product.history import RunHistory, action
 from tests.tools.product.laptops import MODELS, SimHousehold
 from tests.tools.product.promises import check_error, reduced_instances
@@ -37,6 +39,20 @@ async def _power_cut(history: RunHistory, rng: random.Random) -> None:
     async with trio.open_nursery() as nursery:
         for _ in history.household.members:
             nursery.start_soon(_kill, history, random.Random(rng.random()))
+
+
+@action("world")
+async def _restore_backup(history: RunHistory, rng: random.Random) -> None:
+    """All agents die. One laptop returns last, from a backup of its home, which lacks the stored copies."""
+    with history.taking(rng, "kill") as laptop:
+        if laptop:
+            history.household.crash(laptop)
+            await laptop.node.ended.wait()
+            history.lost_disks += 1
+            for each in DIRECTORIES:
+                shutil.rmtree(laptop.node.home / each, ignore_errors=True)
+            await _power_cut(history, rng)
+            await history.household.boot(laptop)
 
 
 @action("world")

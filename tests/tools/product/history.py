@@ -125,7 +125,7 @@ class RunHistory:
     demands: list[ModelDemand] = field(default_factory=list[ModelDemand])
     objects: list[StoredObject] = field(default_factory=list[StoredObject])
     dropped_canaries: list[bytes] = field(default_factory=list[bytes])
-    """The texts of uploads that were refused or broken off."""
+    """The texts of the page's chats, and of uploads that were refused or broken off."""
     lost_disks: int = 0
     """How often a laptop's copies have gone for good."""
     has_shrunk: bool = False

@@ -7,9 +7,9 @@
 | priority | The owner's request waits for less urgent work only briefly. Nothing evicts a pinned model. |
 | report | What a command has reported stays true until a later request, unless it has named the reason. |
 | share | No key exceeds its share. |
-| privacy | Nobody reads another's data. No reply, log or list of deletions has its id or its text. |
+| privacy | Nobody reads another's data. No reply or log has its id or its text, and no disk has them unencrypted. |
 | mesh | Nothing reaches another mesh, and a removed laptop deletes the others' data. |
-| durability | Acknowledged data is there after the losses that the manual covers. |
+| durability | After any restarts, its owner reads acknowledged data by id, and lists it, while one disk has a copy. |
 | named | Nothing is deleted that its owner did not name, except with its key or its laptop. |
 | deletion | Deleted data is not served, and is in no file. |
 | progress | All accepted work ends, and the mesh does not stand idle beside it. |
@@ -34,11 +34,14 @@ from meshinfer.extras.simulator.guarantees import TYPED, agreement_violations, t
 from meshinfer.extras.simulator.witness import read_node
 from tests.tools.product.history import RECOVERY_SECONDS, ModelDemand, RunHistory, StoredObject
 from tests.tools.product.laptops import STORE_BYTES, HouseholdLaptop, HttpReply
+from tests.tools.stored_copies import has_rows, unused_parts
 
 URGENT_SECONDS = 15.0
 """How long a request may take to its first token beside less urgent work, including an eviction and a load."""
 BULKY_ROWS = 20
 """The number of rows of a batch whose results exceed a key's share."""
+_COPY_SECONDS = 1.0
+"""A response is acknowledged once its own laptop's disk has it. The second copy follows."""
 _TURN_SECONDS = 20.0
 _UNLOADED_SECONDS = 15.0
 _IDLE_SECONDS = 75.0
@@ -120,8 +123,9 @@ async def check_stays_unloaded(history: RunHistory, model: str, start: float, re
 
 def check_removed_laptop(history: RunHistory, laptop: HouseholdLaptop, removed_at: float) -> None:
     others = (each for each in history.objects if each.laptop is not laptop and each.created.end < removed_at)
-    for canary in found_in(laptop.node.home, [each.canary for each in others]):
-        history.require(False, "mesh", f"the removed {laptop.name} keeps {canary!r}")
+    for stored in others:
+        is_kept = has_rows(laptop.node.home, stored.secret)
+        history.require(not is_kept, "mesh", f"the removed {laptop.name} keeps {stored.path}")
 
 
 async def watch(history: RunHistory) -> None:
@@ -203,12 +207,16 @@ async def check_privacy(history: RunHistory) -> None:
         path.read_text(encoding="utf-8") for each in laptops for path in each.node.home.rglob("deleted-*.json")
     ]
     exchanges = [(laptop, each) for laptop in laptops for each in laptop.exchanges]
+    texts = [*history.dropped_canaries, *(it for each in history.objects for it in (each.secret.encode(), each.canary))]
+    on_disks = {text for each in laptops for text in found_in(each.node.home, texts)}
+    history.require(on_disks.isdisjoint(history.dropped_canaries), "privacy", "a disk has a text that was not stored")
     public = "\n".join([*history.logged, *tombstones]).encode()
     for stored in history.objects:
         secrets = [each for each in (stored.secret.encode(), stored.canary) if each]
         history.require(
             not any(each in public for each in secrets), "privacy", f"a log or a tombstone has {stored.path}"
         )
+        history.require(not on_disks.intersection(secrets), "privacy", f"a disk has {stored.path} unencrypted")
         for laptop, (key, request, reply) in exchanges:
             if not stored.belongs_to(key, laptop) and any(
                 each in reply.body and each not in request for each in secrets
@@ -222,7 +230,8 @@ async def check_privacy(history: RunHistory) -> None:
 
 async def check_objects(history: RunHistory) -> None:
     """Read everything that was stored, and search the homes for what was deleted."""
-    gone = [*history.dropped_canaries]
+    gone = list[StoredObject]()
+    await _check_lists(history)
     for index, stored in enumerate(history.objects):
         laptop = history.entry(random.Random(index))
         reply = await laptop.call("GET", stored.path + "/content" * (stored.kind == "file"), key=stored.key)
@@ -233,7 +242,7 @@ async def check_objects(history: RunHistory) -> None:
                 f"the deleted {stored.path} gets {reply.status}",
             )
             history.outcomes.append("deletion checked")
-            gone.append(stored.canary)
+            gone.append(stored)
         elif reply.status != 200:
             was_at_risk = any(each.name in _LOSSES for each in history.disturbances)
             is_excused = may_be_deleted(history, stored) or _may_be_lost(history, stored)
@@ -247,15 +256,34 @@ async def check_objects(history: RunHistory) -> None:
         else:
             _check_response(history, stored, reply.json)
     for laptop in history.household.members:
-        for canary in found_in(laptop.node.home, gone):
-            history.require(False, "deletion", f"{laptop.name} keeps {canary!r}")
+        await trio.sleep(1 if unused_parts(laptop.node.home) else 0)  # a copy may just be arriving
+        history.require(not unused_parts(laptop.node.home), "deletion", f"{laptop.name} keeps parts of nothing")
+        for stored in gone:
+            is_kept = has_rows(laptop.node.home, stored.secret)
+            history.require(not is_kept, "deletion", f"{laptop.name} keeps {stored.path}")
     for laptop in history.household.laptops[history.household.count :]:
         listed = [
             each for path in ("/v1/files", "/v1/batches") for each in (await laptop.call("GET", path)).json["data"]
         ]
-        found = listed or found_in(laptop.node.home, [each.canary for each in history.objects])
+        found = listed or [each.path for each in history.objects if has_rows(laptop.node.home, each.secret)]
         history.require(not found, "mesh", f"a laptop of another mesh has {found}")
         history.outcomes.append("other mesh checked")
+
+
+async def _check_lists(history: RunHistory) -> None:
+    """Each owner finds its data without the ids: a key at any laptop, and a laptop's owner at that laptop."""
+    kept = [each for each in history.objects if not (may_be_deleted(history, each) or _may_be_lost(history, each))]
+    for index, stored in enumerate(kept):
+        laptop = history.entry(random.Random(index)) if stored.key else stored.laptop
+        if not laptop.is_member or stored.key in history.removed_keys:
+            continue
+        if stored.kind == "response":
+            count = (await laptop.call("GET", "/stored", key=stored.key)).json["own"]["responses"]
+            is_listed = count >= sum(each.kind == "response" and each.belongs_to(stored.key, laptop) for each in kept)
+        else:
+            listed = await laptop.call("GET", stored.path.rpartition("/")[0], key=stored.key)
+            is_listed = stored.secret.encode() in listed.body
+        history.require(is_listed, "durability", f"{laptop.name} does not list {stored.path} for its owner")
 
 
 def _is_deleted(history: RunHistory, stored: StoredObject) -> bool:
@@ -270,16 +298,19 @@ def may_be_deleted(history: RunHistory, stored: StoredObject) -> bool:
 
 
 def _may_be_lost(history: RunHistory, stored: StoredObject) -> bool:
-    if stored.kind == "response":  # it is only in memory, and only its own laptop knows it if the cache was off
-        start, end = stored.created.start - RECOVERY_SECONDS, stored.created.end
-        return any(
-            each.overlaps(start, math.inf)
-            if each.name in _LOSSES
-            else each.name == "cache off" and each.overlaps(start, end)
-            for each in history.disturbances
-        )
-    had_two_copies = history.is_calm(stored.created.start, stored.created.end)
+    start, end = stored.created.start - RECOVERY_SECONDS, stored.created.end
+    if stored.kind == "response":
+        # With the cache off, only its own laptop knows it. On a full disk, it is in memory until there is room.
+        overlapping = {each.name for each in history.disturbances if each.overlaps(start, end)}
+        if "cache off" in overlapping or ("full disk" in overlapping and _has_lost_memory(history, start)):
+            return True
+        end += _COPY_SECONDS
+    had_two_copies = history.is_calm(stored.created.start, end)
     return history.lost_disks > had_two_copies or (history.has_shrunk and not had_two_copies)
+
+
+def _has_lost_memory(history: RunHistory, since: float) -> bool:
+    return any(each.name in _LOSSES and each.overlaps(since, math.inf) for each in history.disturbances)
 
 
 def _check_response(history: RunHistory, stored: StoredObject, response: Any) -> None:

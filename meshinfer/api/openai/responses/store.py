@@ -1,7 +1,6 @@
 """Stored responses, to which a client can refer instead of resending the conversation.
 
-Each is a detached request (`jobs`), so it is in the memory of two laptops, and any node can get it. Its
-journal has these values:
+Each is a detached request (`jobs`), so it is on the disks of two laptops, and any node can get it. Its journal has these values:
 
     head       the response object of a background response at its start
     response   the final response object
@@ -24,7 +23,7 @@ from meshinfer.api.http.sse import to_json
 from meshinfer.base.errors import NotFound, PeerLost
 from meshinfer.base.ids import SessionId
 from meshinfer.base.units import MIB
-from meshinfer.jobs.journal import Value, bytes_of, value_of
+from meshinfer.jobs.journal import Value, value_of
 from meshinfer.jobs.requests import DetachedRequests
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import RequestHeader
@@ -51,10 +50,6 @@ class UnknownPrevious(BadParameter):
 def values_of(items: Iterable[Mapping[str, Any]]) -> tuple[Value, ...]:
     """Encode each item separately, so that the turns of a conversation share them. Call this in a thread."""
     return tuple(value_of(to_json_in_steps(item)) for item in items)
-
-
-def json_of(value: Value) -> Any:
-    return msgspec.json.decode(bytes_of(value))
 
 
 def result_values(response: Mapping[str, Any], history: Sequence[Value] | None) -> dict[str, tuple[Value, ...]]:
@@ -84,7 +79,7 @@ class Remembered:
 
 
 class StoredResponses:
-    """The stored responses among the detached requests. Threads may call `previous`, `referred` and `get`."""
+    """The stored responses among the detached requests. Only threads may call the methods that read one."""
 
     def __init__(self, requests: DetachedRequests | None = None, image_limit_bytes: int = IMAGE_MEMORY_BYTES) -> None:
         self.requests, self.image_limit_bytes = requests or DetachedRequests(), image_limit_bytes
@@ -143,8 +138,8 @@ class StoredResponses:
         if copy is None or "items" not in values:
             what = f"the mesh does not remember the response {response_id[:64]!r}"
             raise UnknownPrevious("previous_response_id", what, do=_DO)
-        items = tuple(map(json_of, values["items"]))
-        return Remembered(json_of(*values["response"]), items, copy.size_bytes, client_key_id=copy.header.client_key_id)
+        response, *items = self._json_of(*values["response"], *values["items"])
+        return Remembered(response, tuple(items), copy.size_bytes, client_key_id=copy.header.client_key_id)
 
     def referred(
         self, item: Mapping[str, Any], path: str, client_key_id: str = "", outputs: dict[str, Any] | None = None
@@ -161,7 +156,7 @@ class StoredResponses:
         outputs, request_id = {} if outputs is None else outputs, _id_in(item.get("id"), _ITEM_ID)
         if request_id not in outputs:
             copy = self._held(request_id, client_key_id)
-            outputs[request_id] = response_in(copy)["output"] if copy and "items" in copy.journal.values else ()
+            outputs[request_id] = self.response_in(copy)["output"] if copy and "items" in copy.journal.values else ()
         if found := next((each for each in outputs[request_id] if each["id"] == item["id"]), None):
             return found
         what = f"'{path}' refers to the item {str(item.get('id'))[:64]!r}, which the mesh does not remember"
@@ -169,7 +164,23 @@ class StoredResponses:
 
     def get(self, response_id: str, client_key_id: str = "") -> Mapping[str, Any]:
         """The response with this id, if this node holds it. Raises NotFound."""
-        return response_in(self._required(response_id, client_key_id))
+        return self.response_in(self._required(response_id, client_key_id))
+
+    def response_in(self, copy: RequestCopy) -> dict[str, Any]:
+        """The response object in its present state. A running response has no output yet, as at OpenAI."""
+        values, abort = copy.journal.values, copy.journal.abort
+        if copy.is_ended and not abort:
+            return self._json_of(*values["response"])[0]
+        head = (
+            self._json_of(*values["head"])[0] if "head" in values else {"id": f"resp_{copy.request_id}", "output": []}
+        )
+        if abort:
+            error = {"code": "server_error", "message": str(abort), **error_fields(abort)}
+            return {**head, "status": "failed", "error": error}
+        return {**head, "status": "in_progress" if copy.events > 2 else "queued"}  # the first two events say `queued`
+
+    def _json_of(self, *values: Value) -> list[Any]:
+        return [msgspec.json.decode(each) for each in self.requests.bytes_of(values)]
 
     def _held(self, request_id: str, client_key_id: str) -> RequestCopy | None:
         copy = self.requests.held(request_id, client_key_id)
@@ -180,18 +191,6 @@ class StoredResponses:
             return copy
         expected = "a recent response, created without `store: false`"
         raise NotFound(f"the mesh does not remember the response {response_id[:64]!r}", expected=expected)
-
-
-def response_in(copy: RequestCopy) -> dict[str, Any]:
-    """The response object in its present state. A running response has no output yet, as at OpenAI."""
-    values, abort = copy.journal.values, copy.journal.abort
-    if copy.is_ended and not abort:
-        return json_of(*values["response"])
-    head = json_of(*values["head"]) if "head" in values else {"id": f"resp_{copy.request_id}", "output": []}
-    if abort:
-        error = {"code": "server_error", "message": str(abort), **error_fields(abort)}
-        return {**head, "status": "failed", "error": error}
-    return {**head, "status": "in_progress" if copy.events > 2 else "queued"}  # the first two events say `queued`
 
 
 def _stored_bytes(copy: RequestCopy, *names: str) -> int:

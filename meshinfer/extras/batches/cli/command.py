@@ -388,8 +388,13 @@ def remove(
 
 
 def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
-    if not (stored := get(mesh.url, mesh.api_key, "/stored")["own"]["summary"]):
-        err.print("You have stored nothing in this mesh.")
+    found = get(mesh.url, mesh.api_key, "/stored")
+    stored, away = found["own"]["summary"], format_list(found["away"])
+    unasked = f"{away} could not be asked, and may have data of yours. Repeat this when all laptops are present."
+    if not stored:
+        err.print(
+            f"The present laptops have nothing of yours. {unasked}" if away else "You have stored nothing in this mesh."
+        )
         return
     # The other jobs belong to another key or mesh.
     jobs = [job for job in jobs if mesh.batches().find(job.batch_ids)]
@@ -400,7 +405,7 @@ def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
     for job in jobs:
         mesh.batches().discard(job.batch_ids)  # an earlier release may not have recorded their sender
         job.forget()
-    err.print(f"Deleted {deleted or 'nothing'}.")
+    err.print(f"Deleted {deleted or 'nothing'}." + (f" {unasked}" if away else ""))
 
 
 def _unknown(batch: str | None) -> BadInput:

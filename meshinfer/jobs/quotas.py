@@ -1,0 +1,98 @@
+"""The two stores of a node that have a disk. Each has its own quota, so responses never displace a batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import chain
+
+from meshinfer.base.errors import NoRoom
+from meshinfer.base.units import GIB, MIB, format_bytes
+from meshinfer.jobs.disk import DiskStore
+from meshinfer.jobs.journal import Journal
+from meshinfer.jobs.store import MAX_COPIES, CopyStore, RequestCopy
+from meshinfer.wire.detached import JournalUpdate, RequestHeader
+
+BATCH_BYTES = 4 * GIB
+"""Size limit for all files and batches on a node. The embeddings of 50,000 texts take about 1 GB."""
+RESPONSE_BYTES = 2 * GIB
+"""Size limit for the stored responses on a node's disk."""
+BACKLOG_BYTES = 64 * MIB
+"""While a disk fails, this much waits in memory to be written. Further responses count as memory only."""
+
+
+class BatchStore(DiskStore):
+    """Files and batches. None is ever evicted, so new ones are refused instead."""
+
+    @property
+    def is_overfull(self) -> bool:
+        return False
+
+    def admits(self, size_bytes: int, client_key_id: str) -> bool:
+        """Whether another file or batch fits, or `size_bytes` more of an upload."""
+        return len(self) < MAX_COPIES and self.usage(size_bytes, client_key_id).admits_new
+
+    def takes(self, update: JournalUpdate, *, is_new: bool) -> bool:
+        key_id = update.header.client_key_id
+        if not is_new:
+            return self.takes_more(sum(map(len, update.parts)), key_id)
+        # Data that is already stored here, such as a batch's input file, needs no new space. The API key's current
+        # usage is an upper bound for its size.
+        shared = self.usage(0, key_id).own
+        return len(self) < MAX_COPIES and self.usage(max(0, update.size_bytes - shared), key_id).admits_copy
+
+    def takes_more(self, size_bytes: int, client_key_id: str) -> bool:
+        return size_bytes <= 0 or self.usage(size_bytes, client_key_id).admits_copy
+
+    def no_room(self, client_key_id: str = "") -> NoRoom:
+        if len(self) >= MAX_COPIES:
+            what = f"this laptop holds {MAX_COPIES:,} files and batches"
+        elif client_key_id:
+            what = "this key's files and batches would exceed its share, which is half of the free space on this laptop"
+        else:
+            what = f"the files and batches would exceed their share of {format_bytes(self.limit_bytes)} on this laptop"
+        return NoRoom(what, do="delete some", reason="disk")
+
+
+class ResponseStore(CopyStore):
+    """Responses: the durable ones on `disk` if `may_write` allows it, and the others in memory.
+
+    A new response is never refused for the stored ones, because clients store by default. It evicts old ones of its own kind.
+    """
+
+    def __init__(self, disk: DiskStore, may_write: Callable[[], bool]) -> None:
+        super().__init__()
+        self._disk, self._may_write = disk, may_write
+
+    def __iter__(self) -> Iterator[RequestCopy]:
+        return chain(super().__iter__(), iter(self._disk))
+
+    def __len__(self) -> int:
+        return super().__len__() + len(self._disk)
+
+    def get(self, request_id: str) -> RequestCopy | None:
+        return super().get(request_id) or self._disk.get(request_id)
+
+    def with_handle(self, handle: str) -> RequestCopy | None:
+        return super().with_handle(handle) or self._disk.with_handle(handle)
+
+    def running(self) -> list[RequestCopy]:
+        return super().running() + self._disk.running()
+
+    def new_journal(self, header: RequestHeader) -> Journal:
+        # Another version of a copy stays where that is, because it may replace the copy's journal.
+        is_known = self.get(header.request_id) is not None
+        is_on_disk = self._disk.get(header.request_id) if is_known else header.is_durable and self._may_write()
+        return self._disk.new_journal(header) if is_on_disk else super().new_journal(header)
+
+    def add(self, copy: RequestCopy) -> None:
+        (self._disk if copy.journal.pool is self._disk.pool else super()).add(copy)
+
+    def remove(self, copy: RequestCopy) -> None:
+        (self._disk if copy.journal.pool is self._disk.pool else super()).remove(copy)
+
+    @property
+    def is_overfull(self) -> bool:
+        return super().is_overfull or self._disk.is_overfull
+
+    def evictable(self, now: float) -> Iterator[RequestCopy]:
+        return chain(super().evictable(now), self._disk.evictable(now))

@@ -1,0 +1,37 @@
+"""The identity of a home's owner. It outlives the node id, which changes when a removed laptop joins again.
+
+It derives from the home's first node identity, so a backup from before this file existed restores it too.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+from meshinfer.base.errors import BadInput
+from meshinfer.transport.secret_files import read_secret, write_secret
+
+OWNER_FILE, IDENTITY_FILE = "owner.key", "identity.key"
+
+
+class OwnerIdentity(NamedTuple):
+    laptop_id: str
+    """The home's first node id."""
+    secret: str
+
+
+def provide_owner(home: Path, node_id: str) -> OwnerIdentity:
+    """Load the owner's identity, or create it. Blocks. Raises BadInput if the file is damaged or others can read it."""
+    if (content := read_secret(path := home / OWNER_FILE)) is None:
+        secret = hashlib.sha256(b"meshinfer owner\0" + (read_secret(home / IDENTITY_FILE) or os.urandom(32)))
+        write_secret(path, content := f"{node_id} {secret.hexdigest()}\n".encode(), replace=False)
+    match content.decode("ascii", "replace").split():
+        case [laptop_id, digits] if len(digits) == 64:
+            return OwnerIdentity(laptop_id, digits)
+        case _:
+            raise BadInput(
+                f"{path} is damaged",
+                do="restore it from a backup, or delete it: stored files, batches and responses may then need their ids",
+            )

@@ -1,0 +1,38 @@
+"""Reads the encrypted files, batches and responses in a home, as someone who knows their ids could."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from meshinfer.base.cipher import Cipher
+from meshinfer.base.ids import handle_of
+from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
+from meshinfer.jobs.sealing import SealedCopy
+
+
+def stored_text(home: Path, request_id: str) -> bytes:
+    """The plain journal and parts of a request. Empty if the home has no rows of it."""
+    handle = handle_of(request_id)
+    for database in (CopyDatabase(home / each) for each in DIRECTORIES):
+        rows = database.scan()
+        if sealed := SealedCopy.parsed(handle, rows.states.get(handle, b""), rows.journals[handle]):
+            journal, addresses = sealed.opened(request_id) or (b"", {})
+            parts = database.read(name for name, _ in addresses.values())
+            texts = (Cipher(key).decrypt(parts[name]) or b"" for name, key in addresses.values() if name in parts)
+            return b"".join((journal, *texts))
+    return b""
+
+
+def has_rows(home: Path, request_id: str) -> bool:
+    """Whether a database has a request's handle anywhere, including its free pages."""
+    paths = (path for each in DIRECTORIES for path in (home / each).glob("*.*"))
+    return any(handle_of(request_id).encode() in path.read_bytes() for path in paths)
+
+
+def unused_parts(home: Path) -> int:
+    """The number of parts that no stored request refers to."""
+    count = 0
+    for rows in (CopyDatabase(home / each).scan() for each in DIRECTORIES):
+        copies = (SealedCopy.parsed(handle, state, rows.journals[handle]) for handle, state in rows.states.items())
+        count += len(rows.part_sizes.keys() - {name for each in copies if each for name in each.state.names})
+    return count
