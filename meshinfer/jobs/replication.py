@@ -284,6 +284,10 @@ class ReplicatedRequests(DetachedRequests):
         for tombstone in request.deleted:
             self._ledger.apply_tombstone(tombstone, peer, view)
         self._act()
+        if request.deleted and not must_save:  # the sender reports the deletion once this call returns
+            with suppress(NoRoom):
+                await self.save()
+            view, privacy = self._view(), self._privacy()
         # After a new join, a peer's copy can arrive before this node has recognised the mesh as its earlier one.
         self._unseal((each.header.request_id for each in request.updates), is_of_any_mesh=True)
         acks, is_writable = list[JournalAck](), not (must_save and self._storage.failure)

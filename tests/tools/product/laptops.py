@@ -43,6 +43,7 @@ QUEUE_LIMIT = 16
 NODE_WAIT_SECONDS = 15.0
 STEP_SECONDS = 0.25
 """One stage's time for a token. Slow steps make long responses cheap to simulate."""
+OWNER = PeerAccount("1000", is_own=True)
 EMBEDDER = embedder_card()
 
 
@@ -129,6 +130,7 @@ class HouseholdLaptop:
         key: str = "",
         *,
         headers: Mapping[str, str] | None = None,
+        account: PeerAccount = OWNER,
         is_complete: bool = True,
         on_data: Callable[[bytes], None] = lambda _: None,
     ) -> HttpReply:
@@ -151,7 +153,7 @@ class HouseholdLaptop:
             "query_string": query.encode(),
             "headers": [(name.encode(), value.encode()) for name, value in fields.items()],
             "client": ("127.0.0.1", 1),
-            "state": {"peer_account": PeerAccount("1000", is_own=True)},
+            "state": {"peer_account": account},
         }
         unread, status = [{"type": "http.request", "body": data, "more_body": not is_complete}], 0
 
