@@ -1,4 +1,4 @@
-"""Two real laptops of the last release are updated one after the other."""
+"""Two real laptops of the last release are updated one after the other. Their stored work is encrypted, and outlives both."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from meshinfer.system.agent_process import RunningAgent
 from tests.e2e.mesh import SETTLE_SECONDS
 from tests.releases.code import LAST_RELEASE, unpack_release
 from tests.releases.conftest import copy_home
+from tests.tools.product.promises import found_in
 from tests.tools.real_agents.agent_group import HTTP, agent_group, get, wait_for
 from tests.tools.real_agents.machines import OneMachine
+from tests.tools.stored_copies import has_rows
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.posix("it starts the old nodes with env")]
 
@@ -79,10 +81,22 @@ def test_an_update_in_turn_is_explained_and_loses_nothing(tmp_path: Path) -> Non
         for each in (first, second):
             HTTP.delete(f"{each.url}/pause").raise_for_status()
         group.wait_settled()
+        secrets = [each.encode() for each in (ROWS[0], file["id"][-32:], batch[-32:])]
+        assert found_in(first.home, secrets) == []
         wait_for("n1 refuses the key", SETTLE_SECONDS, lambda: not accepts(second, key))
         for each in (first, second):
             wait_for("the batch ends", 120, lambda each=each: get(each, batch)["status"] == "completed")
             results = HTTP.get(f"{each.url}/v1/files/{get(each, batch)['output_file_id']}/content").text
             assert sorted(json.loads(line)["custom_id"] for line in results.splitlines()) == ROWS
             assert get(each, "/members")["other_releases"] == []
+        ask = {"model": "tiny-llama", "input": ROWS[0], "max_output_tokens": 2}
+        response = HTTP.post(f"{second.url}/v1/responses", json=ask, timeout=120).raise_for_status().json()
+        wait_for("n0 has the response", SETTLE_SECONDS, lambda: has_rows(first.home, response["id"][-32:]))
+
+        for name in ("n0", "n1"):
+            group.kill(name)
+        first = group.start("n0")
+        assert found_in(first.home, [*secrets, response["id"][-32:].encode()]) == []
+        assert get(first, f"/v1/responses/{response['id']}") == response
+        assert get(first, batch)["request_counts"]["completed"] == len(ROWS)
         assert Path(group.machines.directory, "release", "meshinfer", "__pycache__").exists(), "the release ran"
