@@ -83,7 +83,7 @@ def test_only_a_confirmed_wipe_deletes_the_files_of_a_home(tmp_path: Path) -> No
     for words in (["clear"], ["off"], ["off", "--mesh"]):
         cache(*words, "--home", tmp_path)
     refused = CliRunner().invoke(app, wipe)
-    assert (refused.exit_code, "files and batches" in refused.output, database.path.exists()) == (1, True, True)
+    assert (refused.exit_code, "batches and responses" in refused.output, database.path.exists()) == (1, True, True)
     assert (CliRunner().invoke(app, [*wipe, "--yes"]).exit_code, database.path.exists()) == (0, False)
 
 
