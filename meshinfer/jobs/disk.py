@@ -176,9 +176,9 @@ class DiskStore(CopyStore):
             return DiskChanges(parts=parts)
         is_emptied = not (len(self) or self.sealed or self._file.parts) and bool(self._deleted or freed)
         if is_emptied or self.database.is_damaged:
-            changes = self._with_rows([*self._by_handle, *self.sealed], {}, lambda *_: True)
+            changes = self._with_rows([*self._by_handle, *self.sealed], {}, lambda _new, _old: True)
             return replace(changes, parts=parts, freed=freed, copied=self.saved_names())
-        changes = self._with_rows([*self._touched], self._saved, lambda *_: True)
+        changes = self._with_rows([*self._touched], self._saved, lambda _new, _old: True)
         return replace(changes, parts=parts, freed=freed)
 
     def deletions(self) -> DiskChanges:

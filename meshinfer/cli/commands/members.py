@@ -96,7 +96,7 @@ def remove(
         _say(f"Away, and updated on return: {', '.join(away)}.", home)
     warn_of_late_removal(answer.get("other_releases", ()), answer["name"])
     if (only_copies := answer["only_copies"]) is None:
-        _say(f"{answer['name']} keeps its copies of files and batches. Any that only it has are not in the mesh.", home)
+        _say(f"{answer['name']} keeps its copies of stored data. Any that only it has are not in the mesh.", home)
     elif only_copies:
         warn(f"No other laptop took {only_copies} files, batches or responses. They stay only on {answer['name']}.")
     if answer["need_code"]:
