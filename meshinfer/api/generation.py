@@ -226,6 +226,8 @@ class Generation:
             random_bits=self._random_bits,
         )
         self.warnings += steps.template_warnings()
+        if steps.withheld == "left out":
+            self.warnings.append("left out the messages that the model was saved with: only the owner may read them")
         return steps
 
     async def _prepare(self, images: LaidOutImages) -> PreparedSessions:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import trio
 
@@ -21,7 +21,7 @@ from meshinfer.api.embeddings.tasks import require_language_model
 from meshinfer.api.errors import BadParameter, ContextExceeded, setting_remedy
 from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.api.images.parts import sources_in
-from meshinfer.api.parameters.model_defaults import configured_text, session_sampling, with_defaults
+from meshinfer.api.parameters.model_defaults import configured_text, session_sampling, visible_settings, with_defaults
 from meshinfer.api.parameters.thinking_budget import ThinkingBudget, budget_of
 from meshinfer.api.prompting.billing_line import without_billing_lines
 from meshinfer.api.prompting.cache_misses import LEAST_LOST_TOKENS, RecentPrompts
@@ -29,7 +29,7 @@ from meshinfer.api.prompting.conversation_dates import ConversationDates
 from meshinfer.api.prompting.next_turn import NextTurn, has_next_turn
 from meshinfer.api.prompting.prompts import LaidOutImages, Prompt, tokenised_prompts
 from meshinfer.api.prompting.truncation import Truncation, dropping_order, earlier_documents, prompt_budget
-from meshinfer.base.errors import ErrorFacts
+from meshinfer.base.errors import BadInput, ErrorFacts
 from meshinfer.base.ids import SessionId, digest_hex
 from meshinfer.base.units import format_list
 from meshinfer.config import Settings
@@ -125,6 +125,8 @@ class Preparation:
     absent_names: str
     chosen: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The parameters that the request or the Modelfile sets explicitly, and not the model's recommended defaults."""
+    withheld: Literal["", "included", "left out"] = ""
+    """Whether the prompt includes the model's messages, if it has any that the caller may not read."""
 
     @classmethod
     async def of(
@@ -152,6 +154,11 @@ class Preparation:
             own = replace(
                 own, parameters={name: value for name, value in own.parameters.items() if name not in unwanted}
             )
+        withheld, visible = "", visible_settings(own)
+        if visible.messages != own.messages and request.messages and not request.is_raw:
+            # A caller's template can spell out the messages through its errors, or through the number of tokens.
+            is_readable = request.shows_prompt or request.echo or request.template
+            withheld, own = ("left out", visible) if is_readable else ("included", own)
         completed = with_defaults(
             request, own, context.given, recommended_sampling(request.model_id, model.usual_sampling)
         )
@@ -173,6 +180,7 @@ class Preparation:
             whole_tokens=max(usable_tokens, whole_tokens),
             absent_names=format_list(absent_names),
             chosen={**own.options, **context.given},
+            withheld=withheld,
         )
 
     def template_warnings(self) -> list[str]:
@@ -243,7 +251,21 @@ class Preparation:
         most_tokens = MOST_COUNTED_TOKENS if request.only_counted else context - 1
         salt = self.client_key_id if self.context.stores_cache else None
         vocab_size = self.card.vocab_size
-        return tokenised_prompts(turn, self.model, vocab_size, self.seed, most_tokens, truncation, self.images, salt)
+
+        def render(it: GenerationInput) -> tuple[Prompt, ...]:
+            return tokenised_prompts(it, self.model, vocab_size, self.seed, most_tokens, truncation, self.images, salt)
+
+        try:
+            return render(turn)
+        except BadInput as error:
+            if self.withheld != "included" or isinstance(error, PromptTooLong):
+                raise
+        # A template's error can quote any message, so report only one that the caller's messages cause by themselves.
+        render(replace(turn, messages=self.sent_messages))
+        raise BadInput(
+            "the model's chat template refuses this conversation after the messages that the model was saved with",
+            do="begin with a user's message, or ask the model's owner",
+        )
 
     def dropped_examples(self, prompt: Prompt) -> int:
         """How many of the messages that truncation dropped are examples from the Modelfile, not the client's own."""

@@ -6,7 +6,6 @@ import hashlib
 import math
 import time
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
@@ -27,9 +26,8 @@ from meshinfer.api.naming.model_names import MeantModel, tagged_name
 from meshinfer.api.naming.models import facts_in_time, found_entry, found_for, list_rank
 from meshinfer.api.ollama.details import capabilities, details, model_info
 from meshinfer.api.ollama.response import timestamp
-from meshinfer.api.parameters.model_defaults import stored_settings
+from meshinfer.api.parameters.model_defaults import stored_settings, visible_settings
 from meshinfer.api.parameters.request_fields import positive_limit
-from meshinfer.api.security.access import IS_OWNER_CALLING
 from meshinfer.api.spec.endpoints import JSON, LINES
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import ModelId, NodeId
@@ -182,11 +180,9 @@ class OllamaModelsApi(Endpoints):
         # settings. Make that line refer to the weights only.
         if (namesake := names.exact(weights)) and namesake.own:
             settings = settings.on_weights_only()
-        if not IS_OWNER_CALLING.get():  # they may be somebody's conversation
-            settings = replace(settings, messages=())
         return JSONResponse(
             {
-                **_settings_fields(ModelId(weights), settings, context),
+                **_settings_fields(ModelId(weights), visible_settings(settings), context),
                 "template": template,
                 "details": _details(resolved, card),
                 "model_info": model_info(card, context)

@@ -33,6 +33,7 @@ from meshinfer.api.parameters.request_fields import positive_limit, refuse_missp
 from meshinfer.api.parameters.sampling_options import SYNONYMS, supported_sampling, with_sampling
 from meshinfer.api.prompting.billing_line import without_billing_lines
 from meshinfer.api.prompting.prompts import plain_text
+from meshinfer.api.security.access import IS_OWNER_CALLING
 from meshinfer.base.errors import BadInput
 from meshinfer.models.modelfile import OTHER_NAMES, PARAMETERS, STORED_KEY, Modelfile
 from meshinfer.models.sampling import recommended_sampling
@@ -54,6 +55,11 @@ def given_parameters(body: Mapping[str, Any]) -> dict[str, Any]:
     places: list[Mapping[str, Any]] = [body, options] if isinstance(options, Mapping) else [body]
     given = {name: each[field] for each in places for field, name in _NAMES.items() if each.get(field) is not None}
     return given | ({"think": True} if any(body.get(field) is not None for field in _THINK_FIELDS) else {})
+
+
+def visible_settings(settings: ModelSettings) -> ModelSettings:
+    """Return the settings that the caller may read. Only the owner reads the messages: they may be a saved chat."""
+    return settings if IS_OWNER_CALLING.get() else replace(settings, messages=())
 
 
 def with_defaults(

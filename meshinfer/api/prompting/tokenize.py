@@ -24,7 +24,7 @@ from meshinfer.api.naming.model_lookup import up_to_date, usable_model
 from meshinfer.api.naming.model_names import MeantModel
 from meshinfer.api.naming.models import facts_in_time
 from meshinfer.api.openai.chat import parse_chat, to_ask
-from meshinfer.api.parameters.model_defaults import configured_text, given_parameters, with_defaults
+from meshinfer.api.parameters.model_defaults import configured_text, given_parameters, visible_settings, with_defaults
 from meshinfer.api.parameters.request_fields import Int, Tolerant, refuse_misspelt, without_nulls
 from meshinfer.api.preparation import MOST_COUNTED_TOKENS
 from meshinfer.api.prompting.prompts import tokenised_prompts
@@ -184,7 +184,7 @@ def _token_ids(
     if image := next(sources_in(chat.messages), None):
         what = f"'{image.param}' is an image, which has no token ids"
         raise UnsupportedParameter(image.param, what, do="count its tokens with /v1/messages/count_tokens")
-    request = with_defaults(chat, own, given_parameters(_chat_fields(body)))
+    request = with_defaults(chat, visible_settings(own), given_parameters(_chat_fields(body)))
     return tokenised_prompts(request, model, model.vocab_size, 0, MOST_COUNTED_TOKENS, cache_salt=None)[0].token_ids
 
 

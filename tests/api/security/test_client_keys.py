@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import zlib
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, asynccontextmanager
 from itertools import permutations
@@ -27,6 +28,7 @@ from meshinfer.base.polling import wait_until
 from meshinfer.wire.records import BATCH_PRIORITY
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.tools.backend import NODE_IDS, Script
+from tests.tools.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
 OWNER = "the-owners-key"
 OPEN = {"GET /", "GET /docs", "GET /openapi.json", "GET /health", "GET /healthz", "GET /readyz"}
@@ -150,6 +152,63 @@ async def test_a_private_model_exists_only_for_the_owner_until_it_is_shared(tmp_
         assert await seen_by(node.ann) == {(True, 200, 200), (False, 404, 404)}
         await node.ask(OWNER, "DELETE", "/api/delete", {"model": "diary"})
         assert "diary" not in (await node.ask(node.ann, "GET", "/models")).text
+
+
+SAVED = [{"role": "user", "content": "Quillfeather"}, {"role": "assistant", "content": "Noted"}]
+
+
+@pytest.mark.parametrize("is_from_ollama", [False, True])
+async def test_only_the_owner_reads_the_messages_of_a_shared_model(tmp_path: Path, is_from_ollama: bool) -> None:
+    async with keyed(tmp_path, context_tokens=2048) as node:
+        stored = {"messages": [list(each.values()) for each in SAVED]} if is_from_ollama else {}
+        (tmp_path / "tiny" / "generation_config.json").write_text(json.dumps({"modelfile": stored}))
+        made = {"from": MODEL, "system": "CLERK", "messages": [] if is_from_ollama else SAVED}
+
+        async def post(key: str, path: str, **body: Any) -> httpx.Response:
+            response = await node.ask(key, "POST", path, {"model": "clerk", "stream": False, **body})
+            assert response.status_code == 200, response.text
+            return response
+
+        def last_prompt() -> str:
+            return tiny_tokenizer().decode(list(node.backend.requests[-1].prompt_ids))
+
+        await post(OWNER, "/api/create", **made)
+        chat, text = {"messages": [{"role": "user", "content": "hello"}]}, {"prompt": "hello"}
+        for key in (OWNER, node.ann):
+            rendered = await post(key, "/api/chat", **chat, _debug_render_only=True)
+            assert ("only the owner may read them" in f"{rendered.headers}") == (key != OWNER)
+            await post(key, "/api/generate", **text, template="{{ range .Messages }}{{ .Content }}{{ end }}")
+            for shown in (
+                last_prompt(),
+                rendered.text,
+                (await post(key, "/api/generate", **text, _debug_render_only=True)).text,
+                (await post(key, "/api/show")).text,
+                tiny_tokenizer().decode((await post(key, "/tokenize", **chat)).json()["tokens"]),
+            ):
+                assert ("CLERK" in shown, "Quillfeather" in shown) == (True, key == OWNER)
+
+        context = (await post(node.ann, "/api/generate", **text)).json()["context"]
+        assert "Quillfeather" in last_prompt(), "the model still reads them"
+        assert b"Quillfeather" not in zlib.decompress(bytes(context))
+        await post(node.ann, "/v1/completions", **text, echo=True, logprobs=1, max_tokens=1)
+        assert last_prompt() == "hello"
+
+
+async def test_a_templates_error_quotes_no_saved_message_to_a_client(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        refusal = "{% if messages[-1].role == 'assistant' or messages | length > 3 %}{{ raise_exception(messages) }}"
+        write_tiny_text(tmp_path / "tiny", chat_template=refusal + "{% endif %}" + CHAT_TEMPLATE)
+        await node.ask(OWNER, "POST", "/api/create", {"model": "clerk", "from": MODEL, "messages": SAVED})
+        mine, other = {"role": "user", "content": "mine"}, {"role": "assistant", "content": "other"}
+        for key, messages, quoted in (
+            (OWNER, [mine, other, mine], (True, True)),
+            (node.ann, [mine, other, mine], (False, False)),
+            (node.ann, [mine, other, mine, other, mine], (False, True)),
+        ):
+            for path in ("/api/chat", "/v1/chat/completions", "/v1/messages/count_tokens"):
+                response = await node.ask(key, "POST", path, {"model": "clerk", "messages": messages})
+                assert response.status_code == 400
+                assert ("Quillfeather" in response.text, "mine" in response.text) == quoted
 
 
 async def test_a_new_route_is_closed_to_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
