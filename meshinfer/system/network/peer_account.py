@@ -7,6 +7,9 @@
 | Windows | that table, and the token of the socket's maker | the same                      |
 
 psutil has no socket's account, needs root on macOS, and reads every process's descriptors on Linux.
+
+From macOS 27 on, the table has only the caller's own sockets. psutil then searches this account's processes, which
+needs no root. Other accounts stay unknown.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import re
 import socket
 import struct
 import sys
+from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -48,6 +52,9 @@ _MACOS_SOCKET = struct.Struct("=4xI18xH36xIi")
 """xnu's `xsocket_n`, which follows it: kind, state, uid and the last process that used the socket."""
 _PORTS_OFFSET, _XSO_SOCKET, _XSO_INPCB, _INP_IPV4, _SS_NOFDREF = 16, 0x1, 0x10, 0x1, 0x1
 
+_recent_clients = deque[int](maxlen=16)
+"""The processes in which the last searches found their sockets. They are searched first."""
+
 
 @dataclass(frozen=True, slots=True)
 class PeerAccount:
@@ -76,6 +83,10 @@ class _End:
         address = ipaddress.ip_address(host)
         return cls((getattr(address, "ipv4_mapped", None) or address).packed, port.to_bytes(2))
 
+    def matches(self, host: str, port: int) -> bool:
+        """Whether psutil's address is this end. For an IPv6 socket of macOS, it gives `::127.0.0.1` for IPv4."""
+        return _End.of(host, port) in {self, _End(self.address.rjust(16, b"\0"), self.port)}
+
 
 def peer_account(peer: tuple[str, int], own: tuple[str, int]) -> PeerAccount:
     """The account that has connected from `peer` to `own`. It is unknown once the socket is closed. Blocks."""
@@ -89,7 +100,10 @@ def peer_account(peer: tuple[str, int], own: tuple[str, int]) -> PeerAccount:
             pid = connections.process_at(theirs.address, theirs.port, ours.address, ours.port)
             (name, program), own_name = host.user_and_program(pid), host.user_sid()
         else:
-            uid, pid = _socket_in(_macos_table(), theirs, ours)
+            try:
+                uid, pid = _socket_in(_macos_table(), theirs, ours)
+            except OSError:
+                uid, pid = os.geteuid(), _own_process_at(theirs, ours)
             name, own_name = str(uid), str(os.geteuid())
             program = psutil.Process(pid).name() if name == own_name else ""  # macOS may hide other accounts' programs
         return PeerAccount(name, name == own_name, bool(_FORWARDER.match(Path(program).name)))
@@ -140,6 +154,29 @@ def _container_of(group_id: int) -> str | None:
             if Path(directory).stat().st_ino == group_id:
                 return found[0] if (found := _CONTAINER_GROUP.match(directory)) else ""
     return None
+
+
+def _own_process_at(local: _End, foreign: _End) -> int:
+    """The process of this account that has the socket at `local`. Raises ConnectionError if none has it.
+
+    Most connections come from a recent client or from a new process, so the search seldom visits more than a few.
+    """
+    assert sys.platform != "win32"
+    recent, port = _recent_clients.copy(), int.from_bytes(local.port)
+    for pid in dict.fromkeys((*recent, *sorted(psutil.pids(), reverse=True))):
+        with suppress(OSError, psutil.Error, RuntimeError):  # it has ended, or libproc refuses it
+            process = psutil.Process(pid)
+            for each in process.net_connections("tcp") if process.uids().effective == os.geteuid() else ():
+                if (
+                    each.raddr
+                    and each.laddr[1:] == (port,)
+                    and local.matches(*each.laddr)
+                    and foreign.matches(*each.raddr)
+                ):
+                    if pid not in recent:
+                        _recent_clients.appendleft(pid)
+                    return pid
+    raise ConnectionError("no open socket")
 
 
 def _macos_table() -> bytes:

@@ -6,15 +6,27 @@ import ctypes
 import os
 import runpy
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ctypes import c_int32, c_uint8, c_uint16, c_uint32, c_uint64
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from meshinfer.system import windows
-from meshinfer.system.network.peer_account import _CONTAINER_GROUP, UNKNOWN_ACCOUNT, _End, _socket_in, peer_account
+from meshinfer.system.network import peer_account as module
+from meshinfer.system.network.peer_account import (
+    _CONTAINER_GROUP,
+    UNKNOWN_ACCOUNT,
+    PeerAccount,
+    _End,
+    _socket_in,
+    peer_account,
+)
 from meshinfer.system.network.sockets import listen
 
 
@@ -51,6 +63,49 @@ def test_an_account_is_known_until_its_socket_is_closed(listening: str, dialled:
         assert peer_account(*ends) == found
         client.close()
         assert peer_account(*ends) == UNKNOWN_ACCOUNT
+
+
+CLIENT = """import socket, sys
+client = socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET)
+client.connect((sys.argv[1], int(sys.argv[2])))
+sys.stdin.read()"""
+
+
+@pytest.mark.posix("Windows has a table of all connections")
+@with_all_families
+def test_macos_27_finds_a_client_among_the_accounts_processes(
+    listening: str, dialled: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if ":" in listening + dialled and not socket.has_dualstack_ipv6():
+        pytest.skip("no IPv6 here")
+    monkeypatch.setattr(module, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(module, "_macos_table", lambda: bytes(24))
+    uid, searched, connections = os.geteuid(), list[int](), psutil.Process.net_connections
+    monkeypatch.setattr(
+        psutil.Process, "net_connections", lambda it, kind: searched.append(it.pid) or connections(it, kind)
+    )
+    with listen(listening, 0) as listener:
+        listener.settimeout(30)
+        command = [sys.executable, "-I", "-S", "-c", CLIENT, dialled, str(listener.getsockname()[1])]
+        with subprocess.Popen(command, stdin=subprocess.PIPE) as client, listener.accept()[0] as accepted:
+            ends = accepted.getpeername()[:2], accepted.getsockname()[:2]
+            assert peer_account(*ends) == PeerAccount(str(uid), is_own=True)
+            searched.clear()
+            with monkeypatch.context() as patch:
+                patch.setattr(psutil.Process, "name", lambda _: "com.docker.backend")
+                assert peer_account(*ends) == PeerAccount(str(uid), is_own=True, is_container=True)
+            assert searched == [client.pid], "a recent client is searched first"
+            assert peer_account(ends[0], (ends[1][0], ends[0][1])) == UNKNOWN_ACCOUNT
+            with monkeypatch.context() as patch:
+                patch.setattr(psutil.Process, "uids", lambda _: SimpleNamespace(effective=uid + 1))
+                assert peer_account(*ends) == UNKNOWN_ACCOUNT
+            client.communicate()
+            assert peer_account(*ends) == UNKNOWN_ACCOUNT
+
+
+def test_an_ipv4_address_matches_as_an_ipv6_socket_of_macos_reports_it() -> None:
+    hosts = ("127.0.0.1", "::ffff:127.0.0.1", "::127.0.0.1", "::1", "127.0.0.2")
+    assert [_End.of("127.0.0.1", 80).matches(host, 80) for host in hosts] == [True, True, True, False, False]
 
 
 @pytest.mark.windows
