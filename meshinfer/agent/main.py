@@ -50,7 +50,7 @@ from meshinfer.node.logs.wording import LIFETIME
 from meshinfer.node.model_files.files import keep_spare_copies
 from meshinfer.sessions.tokenizer_preload import load_tokenizers_ahead, served_directories
 from meshinfer.system.confinement.readable import hide
-from meshinfer.system.files import raise_open_files_limit
+from meshinfer.system.files import raise_open_files_limit, without_leftovers
 from meshinfer.system.hardware.cpu import PREFILL_VARIABLE
 from meshinfer.system.hardware.memory import map_large_blocks, release_freed_memory
 from meshinfer.system.hardware.power import leaving_percent, stay_awake, until_low
@@ -158,6 +158,7 @@ async def run_agent(
     with (
         warnings.listening(),
         one_agent(settings.home, settings.models_path),
+        without_leftovers(settings.home),
         writing_log(settings.home, [settings.models_path], [settings.api_key]),
         _logging_start_and_end(),
         listen(settings) as listener,

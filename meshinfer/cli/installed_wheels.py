@@ -12,7 +12,6 @@ import os
 import re
 import sys
 import sysconfig
-import tempfile
 import zipfile
 from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +25,7 @@ from packaging.utils import canonicalize_name
 import meshinfer
 from meshinfer.base.errors import Refused
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
+from meshinfer.system.files import temporary_directory
 from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
 
@@ -169,11 +169,9 @@ def _kernels() -> dict[str, bytes]:
     """The CPU kernels compiled on this machine, included because the receiving laptop may have no compiler."""
     found: dict[str, bytes] = {}
     for engine in ("mlx", "llama"):
-        with tempfile.TemporaryDirectory() as scratch:
-            run_tool(module_command(f"meshinfer.engine.{engine}.cpu.build", scratch), stderr=None)
-            found |= {
-                f"meshinfer/engine/{engine}/cpu/{file.name}": file.read_bytes() for file in Path(scratch).iterdir()
-            }
+        with temporary_directory() as scratch:
+            run_tool(module_command(f"meshinfer.engine.{engine}.cpu.build", str(scratch)), stderr=None)
+            found |= {f"meshinfer/engine/{engine}/cpu/{file.name}": file.read_bytes() for file in scratch.iterdir()}
     return found
 
 

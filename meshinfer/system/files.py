@@ -7,6 +7,9 @@ file.
 
 Windows cannot replace or delete a file while it is open, and virus scanners open every new file. So use `move`,
 `remove` and `remove_tree`: on Windows they retry for a few seconds, and then raise OSError with `EBUSY`.
+
+A process holds each of its temporary directories by a lock, which the system releases however the process ends.
+`remove_leftovers` deletes the directories that nobody holds.
 """
 
 from __future__ import annotations
@@ -14,19 +17,20 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import re
 import shutil
 import struct
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import platformdirs
 
 from meshinfer.system.file_names import typed_path
-from meshinfer.system.privacy import create_private, make_private_directory, private_temporary
+from meshinfer.system.privacy import TEMPORARY_SUFFIX, create_private, make_private_directory, private_temporary
 
 if sys.platform == "win32":
     from meshinfer.system.windows import files as windows
@@ -48,6 +52,10 @@ OPEN_FILES = 10240
 
 The default is 256 on macOS and 1,024 on Linux.
 """
+_ABANDONED_SECONDS = 3600
+"""Age at which a temporary file or directory that takes no lock counts as a leftover. A higher value keeps it longer."""
+_UNLOCKED_DIRECTORY = re.compile(r"meshinfer-(speed|trial|check)-\w{8}")
+"""Matches the large temporary directories of releases up to 0.10.0, which took no lock."""
 
 
 def cache_directory() -> Path:
@@ -294,12 +302,82 @@ def remove_tree(path: Path, *, ignore_errors: bool = False) -> None:
 
 @contextmanager
 def temporary_directory(prefix: str = "meshinfer-", parent: Path | None = None) -> Generator[Path]:
-    """Yield a temporary directory and delete it afterwards, ignoring files that are still open on Windows."""
-    path = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
-    try:
+    """Yield a temporary directory and delete it afterwards, ignoring files that are still open on Windows.
+
+    What killed processes have left in `parent` is deleted first.
+    """
+    if parent:
+        remove_leftovers(parent)
+    with ExitStack() as stack:
+        while True:
+            path = Path(tempfile.mkdtemp(prefix=prefix, suffix=TEMPORARY_SUFFIX, dir=parent))
+            stack.callback(remove_tree, path, ignore_errors=True)
+            try:
+                stack.enter_context(_held(path))
+            except OSError as error:
+                # Until the directory is held, another process can take it for a leftover.
+                if error_number(error) in (errno.ENOENT, errno.EBUSY):
+                    continue
+            if path.exists():  # a disk without locks is usable too, because `remove_leftovers` also fails on it
+                break
         yield path
+
+
+def remove_leftovers(directory: Path, depth: int = 1) -> None:
+    """Delete the temporary files and directories of this user's ended processes, down to `depth` levels. Blocks."""
+    with suppress(OSError), os.scandir(directory) as entries:
+        for entry in entries:
+            with suppress(OSError):  # it is in use, or has vanished
+                if entry.name.endswith(TEMPORARY_SUFFIX) or _UNLOCKED_DIRECTORY.fullmatch(entry.name):
+                    _remove_leftover(Path(entry.path))
+                elif depth > 1 and entry.is_dir(follow_symlinks=False) and not entry.is_junction():
+                    remove_leftovers(Path(entry.path), depth - 1)
+
+
+def _remove_leftover(path: Path) -> None:
+    status = path.lstat()
+    if is_link(path) or (sys.platform != "win32" and status.st_uid != os.geteuid()):
+        return
+    is_old = time.time() - status.st_mtime > _ABANDONED_SECONDS
+    if path.is_dir() and (is_old or path.name.endswith(TEMPORARY_SUFFIX)):
+        with _held(path, to_remove=True):
+            remove_tree(path, ignore_errors=True)
+    elif is_old:
+        remove(path)
+
+
+@contextmanager
+def _held(directory: Path, *, to_remove: bool = False) -> Generator[None]:
+    """Lock a directory for its use or for its removal. The latter raises OSError while it is in use."""
+    if sys.platform == "win32":
+        with windows.held(directory, to_remove=to_remove):
+            yield
+        return
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB if to_remove else fcntl.LOCK_SH)
+        yield
     finally:
-        remove_tree(path, ignore_errors=True)
+        os.close(descriptor)
+
+
+@contextmanager
+def without_leftovers(home: Path) -> Generator[None]:
+    """Delete leftovers wherever an agent makes temporary files, before this context and after it."""
+
+    def sweep() -> None:
+        with suppress(FileNotFoundError):  # no temporary directory is writable
+            remove_leftovers(Path(tempfile.gettempdir()))
+        if sys.platform == "darwin":
+            remove_leftovers(Path("/tmp"))  # noqa: S108 - see `listen_locally`
+        for directory in (home, cache_directory()):
+            remove_leftovers(directory, depth=3)
+
+    sweep()
+    try:
+        yield
+    finally:
+        sweep()  # a stopping agent kills its child processes, such as a speed probe
 
 
 def error_number(error: OSError) -> int | None:

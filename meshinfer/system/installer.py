@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.system.files import move
+from meshinfer.system.files import move, temporary_directory
 from meshinfer.system.processes import run_tool, without_secrets
 
 INSTALL_SECONDS = 3600.0
@@ -49,7 +49,9 @@ def install_packages(*arguments: str) -> None:
     try:
         # The installer's progress goes to standard error, since an engine job prints its result on standard output.
         # It keeps standard input, because it may ask for the login of a package index.
-        done = run_tool(command, INSTALL_SECONDS, env=installer_environment(), stdin=None, stdout=2)
+        with temporary_directory() as scratch:  # a killed pip leaves its downloads
+            environment = installer_environment() | {"TMPDIR": str(scratch)}
+            done = run_tool(command, INSTALL_SECONDS, env=environment, stdin=None, stdout=2)
     except TimeoutError as error:
         raise MeshinferError(f"installing {arguments[-1]} takes more than an hour") from error
     if done.returncode != 0:

@@ -21,6 +21,9 @@ from meshinfer.system.windows.powershell import quoted
 
 # ruff: noqa: PLC0415 - pywin32 is loaded at its first use
 
+TEMPORARY_SUFFIX = ".meshinfer-tmp"
+"""Ends the name of each temporary file and directory, so that `files.remove_leftovers` recognises it."""
+
 _GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _TRUSTED = frozenset({"S-1-5-18", "S-1-5-32-544", "S-1-3-0", "S-1-3-4"})
 """The SIDs that may access a private file: SYSTEM, Administrators, CREATOR OWNER and OWNER RIGHTS."""
@@ -75,9 +78,9 @@ def create_private(path: Path) -> int:
 def private_temporary(beside: Path) -> tuple[int, Path]:
     """Create a private file with an unused name in the directory of `beside`; return its descriptor and path."""
     if sys.platform == "win32":
-        path = beside.with_name(f".{beside.name}.{secrets.token_hex(6)}")
+        path = beside.with_name(f".{beside.name}.{secrets.token_hex(6)}{TEMPORARY_SUFFIX}")
         return create_private(path), path
-    descriptor, name = tempfile.mkstemp(dir=beside.parent, prefix=f".{beside.name}.")
+    descriptor, name = tempfile.mkstemp(dir=beside.parent, prefix=f".{beside.name}.", suffix=TEMPORARY_SUFFIX)
     return descriptor, Path(name)
 
 
@@ -135,7 +138,7 @@ def has_permissions(directory: Path) -> bool:
 
         return has_acls(directory)
     try:
-        with tempfile.NamedTemporaryFile(dir=directory, prefix=".modes.") as file:  # created with mode 0600
+        with tempfile.NamedTemporaryFile(dir=directory, prefix=".modes.", suffix=TEMPORARY_SUFFIX) as file:  # mode 0600
             return not Path(file.name).stat().st_mode & _GROUP_AND_OTHERS
     except OSError:
         return True

@@ -8,16 +8,21 @@ import mmap
 import os
 import shutil
 import stat
+import subprocess
+import sys
+import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from meshinfer.base.units import MIB
 from meshinfer.system import files
 from meshinfer.system.files import sizes_below, write_atomically
+from meshinfer.system.privacy import private_temporary
 from tests.system.files_kit import held_briefly, held_for_good
 
 EVERY_BYTE = b"\r\n" + bytes(range(256))
@@ -208,6 +213,87 @@ def test_an_alias_needs_no_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         assert (temporary / "alias" / "file").samefile(file) == ("link" not in refused)
     assert list(tmp_path.iterdir()) == [file.parent]
     assert file.read_bytes() == EVERY_BYTE
+
+
+HOLDER = """import sys
+from meshinfer.system.files import temporary_directory
+with temporary_directory("meshinfer-speed-") as directory:
+    (directory / "model").write_bytes(b"weights")
+    print(flush=True)
+    sys.stdin.read()"""
+
+
+def test_a_temporary_directory_is_removed_only_after_its_process_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path / "cache"))
+    with subprocess.Popen([sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout
+        assert child.stdout.readline()
+        (theirs,) = tmp_path.iterdir()
+        os.utime(theirs, (0, 0))
+        with files.temporary_directory() as ours:
+            with files.without_leftovers(tmp_path / "home"):
+                assert (theirs / "model").read_bytes() == b"weights"
+                kill_with_children(child)
+            assert list(tmp_path.iterdir()) == [ours]
+    assert not list(tmp_path.iterdir())
+
+
+def kill_with_children(child: subprocess.Popen[bytes]) -> None:
+    """On Windows, an environment's Python is a launcher of the real one."""
+    for process in (*psutil.Process(child.pid).children(), psutil.Process(child.pid)):
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+            process.wait(30)
+
+
+def test_a_start_removes_leftovers_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path / "cache"))
+    left = [tmp_path / "cache/kernels/tmp1.meshinfer-tmp", tmp_path / "meshinfer-speed-abcd_123"]
+    kept = [tmp_path / name for name in ("home/records", "meshinfer-agents-abcd1234", "meshinfer-check-abcd1234")]
+    for directory in (*left, *kept):
+        write_atomically(directory / "file", b"")
+    for paths in (left, kept):
+        descriptor, unfinished = private_temporary(kept[0] / "file")
+        os.close(descriptor)
+        paths.append(unfinished)
+    for old in (*left[1:], *kept[:2]):
+        os.utime(old, (10**9, 10**9))
+    if files.symlink(kept[0], link := tmp_path / "link.meshinfer-tmp"):
+        kept += link, link / "file"
+    with files.without_leftovers(tmp_path / "home"):
+        assert [path for path in (*left, *kept) if path.exists()] == kept
+
+
+@pytest.mark.posix("each user of Windows has a temporary directory")
+def test_another_users_leftovers_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (theirs := tmp_path / "a.meshinfer-tmp").mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+        files.remove_leftovers(tmp_path)
+    assert theirs.exists()
+    with files.temporary_directory(parent=tmp_path):
+        assert not theirs.exists()
+
+
+def test_a_directory_that_is_removed_before_it_is_held_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make, sweeps = tempfile.mkdtemp, [files.remove_leftovers]
+
+    def make_during_a_start(prefix: str, suffix: str, dir: Path) -> str:  # noqa: A002
+        made = make(suffix, prefix, dir)
+        if sweeps:
+            sweeps.pop()(tmp_path)
+        return made
+
+    monkeypatch.setattr(tempfile, "mkdtemp", make_during_a_start)
+    with files.temporary_directory(parent=tmp_path) as directory:
+        assert list(tmp_path.iterdir()) == [directory]
 
 
 def test_a_change_is_noticed_although_the_time_of_modification_is_set_back(tmp_path: Path) -> None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +16,7 @@ from meshinfer.cli.agents.model_choice import meant_among
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
 from meshinfer.models.catalogue import not_in_mesh
 from meshinfer.system.agent_process import AgentProcessError, end, launch
+from meshinfer.system.files import temporary_directory
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home
 
 SPEED_SECONDS = 30.0
@@ -81,7 +80,8 @@ def _started(model: ModelId, home: Path, api_key: str, on_progress: Callable[[st
         raise not_in_mesh(resolved.model_id, held)
     on_progress("starting an agent …")
     make_home(home)
-    logs = Path(tempfile.mkdtemp(prefix="meshinfer-bench-"))
+    stack = ExitStack()
+    logs = stack.enter_context(temporary_directory("meshinfer-bench-"))
     try:
         # Disable discovery, so that the result does not depend on which peers are found in the first seconds.
         running = launch(home, "--no-discovery", log_file=logs / "agent.log", ends_with_us=True)
@@ -96,7 +96,7 @@ def _started(model: ModelId, home: Path, api_key: str, on_progress: Callable[[st
     except AgentProcessError as error:
         raise MeshinferError(str(error), do="see what `meshinfer up` says") from error
     finally:
-        shutil.rmtree(logs, ignore_errors=True)
+        stack.close()
 
 
 def wait_for_speeds(url: str, api_key: str) -> None:

@@ -87,8 +87,7 @@ def compiler_environment(compiler: str, scratch: Path) -> dict[str, str]:
     variables = without_secrets()
     if is_windows():
         variables["PATH"] = f"{Path(compiler).parent}{os.pathsep}{variables.get('PATH', '')}"
-        variables |= dict.fromkeys(("TMP", "TEMP", "TMPDIR"), str(scratch))
-    return variables
+    return variables | dict.fromkeys(("TMP", "TEMP", "TMPDIR"), str(scratch))  # a killed compiler leaves its files
 
 
 @cache

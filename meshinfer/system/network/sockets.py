@@ -10,11 +10,12 @@ import select
 import socket
 import struct
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+
+from meshinfer.system.files import temporary_directory
 
 if sys.platform == "win32":
     from meshinfer.system.windows import sockets as windows
@@ -212,7 +213,7 @@ def listen_locally() -> Generator[tuple[socket.socket, str]]:
             if sys.platform == "linux":
                 address = f"\0meshinfer-{secrets.token_hex(8)}"  # an abstract socket needs no disk and leaves no file
             else:  # use /tmp rather than TMPDIR, because a socket's path is limited to 103 bytes
-                address = f"{stack.enter_context(tempfile.TemporaryDirectory(prefix='meshinfer-', dir='/tmp'))}/socket"
+                address = f"{stack.enter_context(temporary_directory(parent=Path('/tmp')))}/socket"  # noqa: S108
             listener = stack.enter_context(socket.socket(socket.AF_UNIX))
             listener.bind(address)
             listener.listen()

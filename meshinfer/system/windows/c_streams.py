@@ -20,6 +20,8 @@ from ctypes import wintypes
 from itertools import count, takewhile
 from typing import Any
 
+from meshinfer.system.privacy import TEMPORARY_SUFFIX
+
 assert sys.platform == "win32"
 
 _POINTER = ctypes.c_void_p
@@ -88,7 +90,7 @@ def imports(library: ctypes.CDLL) -> Iterator[tuple[str, ctypes.c_void_p]]:
 def _stream_of(
     content: bytes, open_file: Callable[[bytes, bytes], int | None], close: Callable[[int], int]
 ) -> Generator[int]:
-    with tempfile.NamedTemporaryFile(prefix="meshinfer-slice-", delete=False) as file:
+    with tempfile.NamedTemporaryFile(prefix="meshinfer-slice-", suffix=TEMPORARY_SUFFIX, delete=False) as file:
         file.write(content)
     # The mode flag D makes Windows delete the file when it is closed, even if the process is killed.
     if not (stream := open_file(os.fsencode(file.name), b"rbD")):

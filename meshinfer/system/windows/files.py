@@ -48,7 +48,7 @@ _MAYBE_IN_USE = (_ACCESS_DENIED, 145)
 occurs because a deleted file keeps its name until it is closed.
 """
 _READ, _WRITE, _DELETE, _READ_ATTRIBUTES = 0x80000000, 0x40000000, 0x10000, 0x80
-_SHARE_ALL, _OPEN_EXISTING = 7, 3
+_SHARE_ALL, _SHARE_DELETE, _OPEN_EXISTING = 7, 4, 3
 _ALSO_DIRECTORIES, _OPEN_REPARSE_POINT = 0x02000000, 0x00200000
 _BASIC_INFO, _STANDARD_INFO, _END_OF_FILE_INFO = 0, 1, 6
 _SET_SPARSE, _SET_ZERO_DATA = 0x900C4, 0x980C8
@@ -172,6 +172,14 @@ def locked(descriptor: int) -> Generator[None]:
         _require(_unlock(handle, 0, 1, 0, ctypes.byref(_Overlapped(offset=_LOCKED_BYTE))))
 
 
+@contextmanager
+def held(directory: Path, *, to_remove: bool) -> Generator[None]:
+    """Open a directory so that nobody can delete it, or else for its deletion. Each kind of handle excludes the other."""
+    access, sharing = (_DELETE, _SHARE_ALL) if to_remove else (_READ, _SHARE_ALL & ~_SHARE_DELETE)
+    with _opened(directory, access, sharing):
+        yield
+
+
 def set_size(descriptor: int, size_bytes: int) -> None:
     handle, before = msvcrt.get_osfhandle(descriptor), os.fstat(descriptor).st_size
     if size_bytes > before:  # marking the file as sparse fails on FAT and exFAT, where it then takes its full size
@@ -211,15 +219,15 @@ def _information(path: Path, kind: int, words: int) -> list[int]:
     return list(found)
 
 
-def _open(path: Path, access: int, flags: int) -> int:
-    handle = _create(str(path), access, _SHARE_ALL, None, _OPEN_EXISTING, flags, None)
+def _open(path: Path, access: int, flags: int, sharing: int = _SHARE_ALL) -> int:
+    handle = _create(str(path), access, sharing, None, _OPEN_EXISTING, flags, None)
     _require(handle != _INVALID_HANDLE, path)
     return handle
 
 
 @contextmanager
-def _opened(path: Path, access: int) -> Generator[int]:
-    handle = _open(path, access, _ALSO_DIRECTORIES)
+def _opened(path: Path, access: int, sharing: int = _SHARE_ALL) -> Generator[int]:
+    handle = _open(path, access, _ALSO_DIRECTORIES, sharing)
     try:
         yield handle
     finally:

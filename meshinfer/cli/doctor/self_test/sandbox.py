@@ -7,18 +7,17 @@ only.
 from __future__ import annotations
 
 import json
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError
 from meshinfer.cli.configuration.settings_file import VARIABLES
 from meshinfer.system.agent_process import AgentProcessError, RunningAgent, launch
-from meshinfer.system.files import remove_tree
+from meshinfer.system.files import temporary_directory
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE
 from meshinfer.system.processes import (
     LOOK_SECONDS,
@@ -151,11 +150,12 @@ class Sandbox:
 @contextmanager
 def sandbox() -> Generator[Sandbox]:
     """A sandbox that is removed at the end, also after Ctrl-C, SIGTERM or SIGHUP. Call this in the main thread."""
-    made = Sandbox(Path(tempfile.mkdtemp(prefix="meshinfer-self-test-")))
+    stack = ExitStack()
+    made = Sandbox(stack.enter_context(temporary_directory("meshinfer-self-test-")))
 
     def remove() -> None:
         made.kill_all()
-        remove_tree(made.directory, ignore_errors=True)
+        stack.close()
 
     with guaranteed_cleanup(remove):
         yield made

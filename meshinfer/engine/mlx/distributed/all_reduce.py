@@ -19,7 +19,6 @@ import logging
 import os
 import socket
 import struct
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
@@ -33,6 +32,7 @@ from meshinfer.pipeline.connections.all_reduce import RankExchange
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.errors import PipelineBroken
+from meshinfer.system.files import temporary_directory
 from meshinfer.system.network.rdma import rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, ChannelKind
 
@@ -302,8 +302,7 @@ def _open(
     The ranks' addresses reach MLX through a temporary file, whose path is set in the environment variable `variable`.
     """
     _opened.append(backend)
-    with tempfile.NamedTemporaryFile("w", suffix=".json", encoding="utf-8") as file:
-        json.dump(ranks, file)
-        file.flush()
-        os.environ |= {variable: file.name, "MLX_RANK": str(rank)}
+    with temporary_directory() as directory:
+        (file := directory / "ranks.json").write_text(json.dumps(ranks), encoding="utf-8")
+        os.environ |= {variable: str(file), "MLX_RANK": str(rank)}
         return mx.distributed.init(strict=True, backend=backend, all_gather_factory=factory)

@@ -10,14 +10,13 @@ import importlib
 import json
 import os
 import re
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import BadInput
 from meshinfer.models.formats.filenames import COMPATIBLE, CONFIG, TOKENIZER
 from meshinfer.models.formats.own_code import is_trusted, needs_code
-from meshinfer.system.files import write_atomically
+from meshinfer.system.files import temporary_directory, write_atomically
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -34,9 +33,9 @@ def build_tokenizer(directory: Path) -> None:
     _repair_sentencepiece()
     trusts_code = is_trusted(directory) and _has_all_code(directory)
     try:
-        with tempfile.TemporaryDirectory(prefix="meshinfer-code-") as copied_code:
+        with temporary_directory("meshinfer-code-") as copied_code:
             if trusts_code:
-                os.environ["HF_MODULES_CACHE"] = copied_code  # transformers runs a copy of the code; keep it temporary
+                os.environ["HF_MODULES_CACHE"] = str(copied_code)  # transformers runs a copy of the code
             transformers: Any = importlib.import_module("transformers")
             loaded = transformers.AutoTokenizer.from_pretrained(
                 directory, local_files_only=True, trust_remote_code=trusts_code
