@@ -340,22 +340,30 @@ def _remove_leftover(path: Path) -> None:
         return
     is_old = time.time() - status.st_mtime > _ABANDONED_SECONDS
     if path.is_dir() and (is_old or path.name.endswith(TEMPORARY_SUFFIX)):
-        with _held(path, to_remove=True):
-            remove_tree(path, ignore_errors=True)
+        _remove_unless_held(path)
     elif is_old:
         remove(path)
 
 
-@contextmanager
-def _held(directory: Path, *, to_remove: bool = False) -> Generator[None]:
-    """Lock a directory for its use or for its removal. The latter raises OSError while it is in use."""
+def _remove_unless_held(directory: Path) -> None:
+    """Raises OSError if the directory is held. Otherwise nobody can begin to use it during its removal."""
     if sys.platform == "win32":
-        with windows.held(directory, to_remove=to_remove):
+        remove_tree(directory.rename(directory.with_name(os.urandom(6).hex() + TEMPORARY_SUFFIX)), ignore_errors=True)
+    else:
+        with _held(directory, fcntl.LOCK_NB):
+            remove_tree(directory, ignore_errors=True)
+
+
+@contextmanager
+def _held(directory: Path, flags: int = 0) -> Generator[None]:
+    """Lock a directory, with further `flags` for flock. On Windows, prevent its renaming and deletion."""
+    if sys.platform == "win32":
+        with windows.held(directory):
             yield
         return
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB if to_remove else fcntl.LOCK_SH)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
         yield
     finally:
         os.close(descriptor)

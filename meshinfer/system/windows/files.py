@@ -173,10 +173,9 @@ def locked(descriptor: int) -> Generator[None]:
 
 
 @contextmanager
-def held(directory: Path, *, to_remove: bool) -> Generator[None]:
-    """Open a directory so that nobody can delete it, or else for its deletion. Each kind of handle excludes the other."""
-    access, sharing = (_DELETE, _SHARE_ALL) if to_remove else (_READ, _SHARE_ALL & ~_SHARE_DELETE)
-    with _opened(directory, access, sharing):
+def held(directory: Path) -> Generator[None]:
+    """Open a directory so that nobody can rename or delete it."""
+    with _opened(directory, _READ, _SHARE_ALL & ~_SHARE_DELETE):
         yield
 
 
