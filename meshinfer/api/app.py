@@ -149,7 +149,7 @@ def make_app(
         *MembersApi(backend).routes(),
         *WifiApi(backend).routes(),
         *MeshNameApi(backend, settings).routes(),
-        *SignInApi(backend.registry, signers).routes(),
+        *SignInApi(backend.registry, signers, backend.node_id).routes(),
         *DescribingApi(needs_key=needs_key or settings.api_open).routes(),
         *PageApi(backend).routes(),
     ]

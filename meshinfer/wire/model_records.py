@@ -13,6 +13,7 @@
     expiry     a model id   it was evicted, or idle for too long
     keep-alive a model id   a client has set the idle timeout of the instances that the model had at that time
     client-key a SHA-256    the key with this hash belongs to the client `label` (`api.security.client_keys`)
+    sign-outs  key and node the browsers of one key that signed out at one node (`api.security.sign_outs`)
     mesh-name  "name"       the mesh has the host name `label` (`wire.mesh_name`)
     namesake   a model id   several models have this id, and here it means `model_id`; derived, and never stored
 
@@ -39,6 +40,9 @@ LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
 KEEP_ALIVE = "keep-alive"
 LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY, KEEP_ALIVE)
 CLIENT_KEY = "client-key"
+SIGN_OUTS = "sign-outs"
+OWNERS_SIGN_OUTS = "owner"
+"""The label of the sign-outs of owners' browsers. Those of a client have the id of its key."""
 MESH_NAME = "mesh-name"
 NAMESAKE = "namesake"
 MAX_LABEL_CHARACTERS = 64

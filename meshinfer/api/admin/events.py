@@ -42,6 +42,7 @@ from meshinfer.api.naming.model_lookup import names_in
 from meshinfer.api.naming.model_names import MeantModel, ModelNames
 from meshinfer.api.naming.models import entry_to_json
 from meshinfer.api.security.client_keys import client_key_id, hash_by_id
+from meshinfer.api.security.sign_outs import SignIn, is_signed_out
 from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import InstanceId, ModelId, handle_of
@@ -82,7 +83,8 @@ class EventsApi(Endpoints):
     async def _events(self, request: Request) -> ASGIApp:
         """The state of the mesh, then each change with its reason."""
         key_id = client_key_id(request)
-        events = () if request.method == "HEAD" else self._stream(key_id, request.state.has_cookie)
+        state = request.state
+        events = () if request.method == "HEAD" else self._stream(key_id, state.has_cookie, state.sign_in)
 
         async def respond(scope: Scope, receive: Receive, send: Send) -> None:
             if key_id and self._streams[key_id] >= _MOST_STREAMS_OF_KEY:
@@ -95,7 +97,7 @@ class EventsApi(Endpoints):
 
         return respond
 
-    async def _stream(self, key_id: str, has_cookie: bool) -> AsyncGenerator[bytes]:
+    async def _stream(self, key_id: str, has_cookie: bool, sign_in: SignIn | None) -> AsyncGenerator[bytes]:
         has_key = bool(key_id) and not key_id.startswith(ANONYMOUS)
         clock_offset = time.time() - trio.current_time()
         own, news = self._backend.node_id, News()
@@ -120,6 +122,8 @@ class EventsApi(Endpoints):
         while not self._is_leaving():  # an open response would delay the agent's shutdown
             await trio.sleep(LOOK_SECONDS)
             if has_key and not hash_by_id(self._backend.registry.records, key_id):
+                return
+            if sign_in and is_signed_out(self._backend.registry, sign_in):
                 return
             before, state = state, live_state(self._backend, self._requests, clock_offset, key_id)
             left = [one.node_id for one in self._backend.members() if one.state == "left"]

@@ -39,6 +39,7 @@ from meshinfer.wire.model_records import (
     OWN_KINDS,
     PRIVATE,
     PULLED,
+    SIGN_OUTS,
     UNLISTED,
     ModelRecord,
     ModelSettings,
@@ -94,7 +95,8 @@ class ModelNames:
     def __init__(self, held: Iterable[str], records: Iterable[ModelRecord] = ()) -> None:
         self.held = [ModelId(each) for each in dict.fromkeys(held)]
         self.records = sorted(
-            (each for each in records if each.kind not in {CLIENT_KEY, *LOAD_KINDS}), key=lambda each: each.identity
+            (each for each in records if each.kind not in {CLIENT_KEY, SIGN_OUTS, *LOAD_KINDS}),
+            key=lambda each: each.identity,
         )
         self._by_identity = {each.identity: each for each in self.records}
         self._by_identity |= {replace(each, kind=OWN).identity: each for each in self._all(PRIVATE, "")}

@@ -66,6 +66,7 @@ from meshinfer.api.security.cors import (
 )
 from meshinfer.api.security.page_tokens import FailoverTokens
 from meshinfer.api.security.sign_in import CookieSigners, owners_key_at_mesh_name
+from meshinfer.api.security.sign_outs import SignIn, is_signed_out
 from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
@@ -100,6 +101,8 @@ class _Caller:
     role: ApiRole
     key_id: str
     """The id of the caller's client key or account, or `ANONYMOUS`. Empty only for the owner."""
+    sign_in: SignIn | None = None
+    """What the caller's cookie or failover token stands for."""
 
 
 _OWNER = _Caller(ApiRole.OWNER, "")
@@ -185,6 +188,7 @@ class Guard:
             "role": caller.role,
             "keyless_role": keyless.role,
             "has_cookie": by_cookie is not None,
+            "sign_in": caller.sign_in or (by_cookie and by_cookie.sign_in),
         }
         method = scope.get("method", "")
         # Allow any origin in two cases. A preflight never carries the key, so it cannot be authenticated. A request
@@ -251,8 +255,8 @@ class Guard:
             if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and record.label:
                 self._owners.learn(key_id := ClientKey.of(record).key_id, key)
                 return _Caller(ApiRole.GUEST, key_id)
-            if key_id := self._tokens.client_key_id(key):
-                return _Caller(ApiRole.GUEST, key_id)
+            if sign_in := self._tokens.sign_in_of(key):
+                return _Caller(ApiRole.GUEST, sign_in.key_id, sign_in)
         misplaced = (value for name, value in headers.items() if name.endswith(("authorization", "api-key", "apikey")))
         return _STRANGER if any(map(self._resembles_client_key, (*keys, *misplaced))) else None
 
@@ -273,11 +277,14 @@ class Guard:
         if not cookies.has_cookie(headers):
             return None
         is_by_owners_key = not self._signers.is_at_mesh_name(headers)
-        if not (key_id := cookies.client_key_id(headers)):
-            return _OWNER if is_by_owners_key and cookies.is_signed_in(headers) else _STRANGER
-        key_hash = hash_by_id(self._registry.records, key_id)
-        is_valid = key_hash and cookies.is_signed_in(headers, at=None if is_by_owners_key else key_hash)
-        return _Caller(ApiRole.GUEST, key_id) if is_valid else _STRANGER
+        if key_id := cookies.client_key_id(headers):
+            key_hash = hash_by_id(self._registry.records, key_id)
+            is_valid = key_hash and cookies.is_signed_in(headers, at=None if is_by_owners_key else key_hash)
+        else:
+            is_valid = is_by_owners_key and cookies.is_signed_in(headers)
+        if not is_valid or is_signed_out(self._registry, sign_in := cookies.sign_in_of(headers)):
+            return _STRANGER
+        return _Caller(ApiRole.GUEST if key_id else ApiRole.OWNER, key_id, sign_in)
 
     def _requires_key(self, headers: Headers, peer: str) -> bool:
         """Whether the request is judged as on a node with an API key, which serves its sign-in form at any host."""

@@ -4,8 +4,8 @@
     POST /page/sign-in  {"link": "…"}    the secret of the one-time link that `meshinfer page` prints
     POST /page/sign-out
 
-Cookies and links are signed, so the node stores nothing about browsers. A cookie stays valid when the node restarts,
-and becomes invalid when its secret changes. The first row that applies gives the secret:
+Cookies and links are signed, so nodes store only which browsers have signed out (`sign_outs`). A cookie stays valid when
+the node restarts, and becomes invalid when its secret changes. The first row that applies gives the secret:
 
 | where the browser signs in   | secret                                        | who may sign in    |
 |------------------------------|-----------------------------------------------|--------------------|
@@ -45,7 +45,9 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.access import ApiRole
 from meshinfer.api.security.client_keys import ClientKey, hash_of
 from meshinfer.api.security.cors import forwarded, host_name, own_origins
+from meshinfer.api.security.sign_outs import SignIn, SignOuts
 from meshinfer.base.errors import Forbidden
+from meshinfer.base.ids import digest_hex
 from meshinfer.base.pasted import bare_key
 from meshinfer.config import Settings
 from meshinfer.node.records.registry import ModelRegistry
@@ -98,6 +100,11 @@ class SignInCookies:
         """Return the id of the client key in the request's cookie. Empty unless it is a valid client cookie."""
         token, *_ = self._cookie(headers)
         return token.split(".")[3] if self._is_valid("client cookie", token) else ""
+
+    def sign_in_of(self, headers: Headers) -> SignIn:
+        """The sign-in that the request's cookie stands for. The cookie must be valid."""
+        token, *_ = self._cookie(headers)
+        return SignIn(self.client_key_id(headers), int(token.split(".")[0]), digest_hex(token.encode(), length_bytes=8))
 
     def _cookie(self, headers: Headers) -> list[str]:
         # Avoid `http.cookies`, which drops all cookies if another app on this host has set one that contains JSON.
@@ -171,9 +178,10 @@ class _SignInBody(TypedDict, total=False):
 class SignInApi(Endpoints):
     """The routes with which a browser signs in and out."""
 
-    def __init__(self, registry: ModelRegistry, signers: CookieSigners) -> None:
+    def __init__(self, registry: ModelRegistry, signers: CookieSigners, node_id: str) -> None:
         self._registry = registry
         self._signers = signers
+        self._sign_outs = SignOuts(registry, node_id)
 
     @route("POST", SIGN_IN_PATH, body=_SignInBody, status=204, media_types=())
     async def _sign_in(self, request: Request) -> Response:
@@ -193,7 +201,7 @@ class SignInApi(Endpoints):
             )
         if link and request.state.keyless_role is ApiRole.OWNER:
             # This browser needs no cookie, and would send it to other accounts' servers on this host too.
-            return self._with_cookie(request, "", 0)
+            return await self._with_cookie(request, "", 0)
         key_id, signed = "", [host_name(request.headers.get("host", "")), _page_origin(request)]
         if not is_owner:
             record = self._registry.find(CLIENT_KEY, hash_of(bare_key(key)))
@@ -202,14 +210,17 @@ class SignInApi(Endpoints):
             key_id = ClientKey.of(record).key_id
             signed.append(record.key)
         cookie = cookies.new_cookie(*signed, client_key_id=key_id)
-        return self._with_cookie(request, cookie, COOKIE_SECONDS)
+        return await self._with_cookie(request, cookie, COOKIE_SECONDS)
 
     @route("POST", "/page/sign-out", status=204, media_types=())
     async def _sign_out(self, request: Request) -> Response:
-        """Sign a browser out."""
-        return self._with_cookie(request, "", 0)
+        """Sign a browser out. No node accepts its cookie or its failover tokens any more."""
+        return await self._with_cookie(request, "", 0)
 
-    def _with_cookie(self, request: Request, value: str, seconds: int) -> Response:
+    async def _with_cookie(self, request: Request, value: str, seconds: int) -> Response:
+        """Replace the browser's cookie. The earlier one is revoked, because no later sign-out could name it."""
+        if request.state.sign_in:
+            await self._sign_outs.add(request.state.sign_in)
         response = Response(status_code=204)
         response.set_cookie(
             self._signers.of(request.headers).cookie_name,

@@ -68,6 +68,12 @@ export async function renewTicket() {
   if (found && began === generation) accept(found, false);
 }
 
+/** Revoke the token and its cookie at all other laptops, because the page's own may be lost. */
+export function revokeTicket() {
+  const places = [...(entry.token ? [entry] : []), ...listed().filter(({ url }) => url !== entry.url)];
+  for (const place of places) sendTo(place, "POST", "page/sign-out").catch(() => {});
+}
+
 /** Drop the token, as part of signing out. */
 export function forgetTicket() {
   generation += 1;

@@ -1,7 +1,7 @@
 // Signing in, with a key or a link. That is sent once; after that the browser holds a cookie.
 
 import { call, sendTo } from "./api.js";
-import { forgetTicket } from "./failover.js";
+import { forgetTicket, revokeTicket } from "./failover.js";
 import { html, useRef, useState } from "./html.js";
 import { liveState, reconnect, showSignIn } from "./live.js";
 import { Problem } from "./problem.js";
@@ -50,6 +50,7 @@ export async function signOut() {
   } catch {
     // The storage is full, so there is only this attempt.
   }
+  revokeTicket();
   forgetKey();
   await clearCookie();
   if (!liveState().keyNeeded) reconnect(); // as a guest

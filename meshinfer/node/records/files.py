@@ -16,7 +16,7 @@ from pathlib import Path
 from meshinfer.base.ids import digest_hex
 from meshinfer.models.disk import paths_like
 from meshinfer.system.files import read_state, remove, write_atomically
-from meshinfer.wire.model_records import BY_OTHER, OWN, PRIVATE, PULLED, ModelRecord
+from meshinfer.wire.model_records import BY_OTHER, OWN, OWNERS_SIGN_OUTS, PRIVATE, PULLED, SIGN_OUTS, ModelRecord
 
 log = logging.getLogger(__name__)
 
@@ -73,12 +73,14 @@ def leave_records(home: Path, kept_models: Container[str]) -> list[Path]:
     """Prepare a move to another mesh, and return the files that stay with the old one. Blocks.
 
     Only private models and the names of `kept_models` move to the new mesh. Models that this laptop has shared move as
-    private copies, because their user has not chosen to show them to the new mesh.
+    private copies, because their user has not chosen to show them to the new mesh. The owner's sign-outs move too,
+    because the owner's cookies do not depend on the mesh.
     """
     records, staying = read_records(home), list[Path]()
     private = {each.identity for each in records if each.kind == PRIVATE and each.model_id}
     for record in records:
-        if record.kind != PRIVATE and not (record.kind == PULLED and record.model_id in kept_models):
+        moves = record.kind == PRIVATE or (record.kind, record.label) == (SIGN_OUTS, OWNERS_SIGN_OUTS)
+        if not (moves or (record.kind == PULLED and record.model_id in kept_models)):
             staying += (path := _path_of(home, record)), path.with_suffix(_RECEIVED_SUFFIX)
         copy = replace(record, kind=PRIVATE)
         if record.kind == OWN and record.model_id and not was_received(home, record) and copy.identity not in private:

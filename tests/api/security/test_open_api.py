@@ -171,7 +171,8 @@ async def test_a_token_expires_and_cannot_be_changed() -> None:
     await registry.put([RECORD, other])
 
     def at(seconds: float) -> Callable[[str], str]:
-        return FailoverTokens(registry, MeshKey.open_mesh, lambda: seconds).client_key_id
+        tokens = FailoverTokens(registry, MeshKey.open_mesh, lambda: seconds)
+        return lambda token: sign_in.key_id if (sign_in := tokens.sign_in_of(token)) else ""
 
     key_id, made = ClientKey.of(RECORD).key_id, 1_000_000
     token = FailoverTokens(registry, MeshKey.open_mesh, lambda: made).new_token(key_id) or ""

@@ -218,8 +218,12 @@ def test_a_question_for_a_lost_laptop_goes_to_the_next(room: Room, page: Page):
 def test_a_sign_out_at_another_laptop_lasts(room: Room, page: Page):
     room.own.kill()
     expect(notice(page)).to_be_visible()
-    button(page, "Sign out").click()
+    with page.expect_response("**/page/sign-out") as reached:
+        button(page, "Sign out").click()
     expect(page.get_by_label("API key")).to_be_visible()
+    request = reached.value.request
+    token = {"authorization": request.headers["authorization"]}
+    assert httpx.post(request.url.replace("sign-out", "failover"), headers=token, trust_env=False).status_code == 401
     room.own.start()
     page.reload()
     expect(page.get_by_label("API key")).to_be_visible()
