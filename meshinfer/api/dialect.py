@@ -120,6 +120,8 @@ class GenerationInput:
     """Drop the oldest of `messages` if they do not fit (`truncation`). Otherwise that is an error."""
     keeps_documents: bool = False
     """With `truncates`: never drop a user's message that has a document or an image."""
+    cache_id: str = ""
+    """Separates the request's blocks on disk from those of its key's other chats (`prefix_cache.blocks.chat_salt`)."""
     suffix: str = ""
     """The text after the completion. With it, `prompts` are the texts before the completion (fill-in-the-middle)."""
     dry_breakers: tuple[str, ...] = ()

@@ -37,6 +37,7 @@ from meshinfer.models.sampling import NOT_WITH_TOOLS, recommended_sampling
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
+from meshinfer.prefix_cache.blocks import chat_salt
 from meshinfer.text.interface import TEMPLATE_TIME, TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.text.tokens.encoding import PromptTooLong
@@ -386,7 +387,7 @@ class Preparation:
             guesses=request.exact_prompt is None or request.exact_prompt.guesses,
             client=self.context.client,
             priority=self.context.priority,
-            cache_salt=self.client_key_id,
+            cache_salt=chat_salt(self.client_key_id, request.cache_id),
             outline=prompt.outline,
             stores_cache=self.context.stores_cache,
             images=prompt.images,

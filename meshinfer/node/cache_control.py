@@ -21,6 +21,7 @@ import trio
 from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.base.ids import NodeId
 from meshinfer.node.this_node import ThisNode
+from meshinfer.prefix_cache.blocks import chat_salt, chat_tag
 from meshinfer.prefix_cache.privacy import CachePrivacy, CacheReport
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.cache_rules import CacheRules
@@ -83,6 +84,10 @@ class CacheControl:
             machine = [each for each, card in cards.items() if card.machine_id == cards[node].machine_id]
             return await self._ask(machine, model_id, CLEAR_SECONDS)
         return await self._decide(self._known_rules().cleared(model_id, _now_ms()))
+
+    async def clear_chat(self, key_id: str, cache_id: str) -> None:
+        """Delete one chat of a client's key from all disks. It stays in memory, so that the chat can continue."""
+        await self._decide(self._known_rules().without_chat(chat_tag(chat_salt(key_id, cache_id)), key_id, _now_ms()))
 
     async def switch_mesh(self, *, on: bool) -> CacheReports:
         return await self._decide(self._known_rules().switched(on=on, now_ms=_now_ms()))

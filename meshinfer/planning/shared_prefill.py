@@ -176,7 +176,7 @@ def possible_helpers(placement: Placement, topology: Topology, left_out: Collect
         return []
 
     def takes_part(node: NodeCard) -> bool:
-        has_store = node.stores_cache and node.cache_rules == decoder.cache_rules
+        has_store = node.stores_cache and node.cache_rules.has_same_clears(decoder.cache_rules)
         return node.helps is not None and has_store and not node.takes_nothing and node.node_id not in left_out
 
     others = (node for node in topology.nodes if node is not decoder and not shares_processor(node, decoder))

@@ -19,6 +19,9 @@ A block's key is a link of a hash chain over the input, and its name is a hash o
 
 A name does not follow from its parent's name. Otherwise the few tokens of a short block could be guessed on their own.
 
+The salt is the id of a client's key. A chat that may have to leave the disks adds its own id (`chat_salt`). The names of
+its blocks then begin with one *tag*, by which every store finds them without the tokens.
+
 Releases up to 0.9.0 stored *plain blocks*: unencrypted, and named by the links of another chain.
 """
 
@@ -46,6 +49,23 @@ Digest = Annotated[bytes, sized(0, DIGEST_BYTES)]
 Unencrypted blocks from releases up to 0.9.0 have 32-byte digests. The index recognises them by that, and this size
 limit keeps them out of messages between nodes.
 """
+TAG_BYTES = 8
+"""Length of a chat's tag. The rest of a digest distinguishes the blocks of that one chat."""
+
+
+def chat_salt(key_id: str, cache_id: str) -> str:
+    """The salt of one chat of a client's key. Without a `cache_id`, it is the salt that the key's requests share."""
+    return f"{key_id}/{cache_id}" if cache_id else key_id
+
+
+def key_id_of(salt: str) -> str:
+    """The id of the client's key in a salt. Empty for the owner."""
+    return salt.partition("/")[0]
+
+
+def chat_tag(salt: str) -> bytes:
+    """The first bytes of the digests of all blocks with this salt. Empty unless the salt is a chat's."""
+    return hashlib.sha256(b"meshinfer chat tags\0" + salt.encode()).digest()[:TAG_BYTES] if "/" in salt else b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +185,7 @@ class BlockNames:
     """
 
     def __init__(self, tokens: Sequence[int], salt: str = "") -> None:
-        self.tokens, self.salt = tokens, salt
+        self.tokens, self.salt, self._tag = tokens, salt, chat_tag(salt)
         self._keys = _HashChain(hashlib.sha256(b"meshinfer block keys\0" + salt.encode()).digest())
         self._plain_digests = _HashChain(salt.encode().ljust(32, b"\0"))
 
@@ -180,7 +200,8 @@ class BlockNames:
             return b""
         if is_plain:
             return self._plain_digests.link(self.tokens, end)
-        return hashlib.blake2b(b"name", key=self._keys.link(self.tokens, end), digest_size=DIGEST_BYTES).digest()
+        key, size = self._keys.link(self.tokens, end), DIGEST_BYTES - len(self._tag)
+        return self._tag + hashlib.blake2b(b"name", key=key, digest_size=size).digest()
 
     def name(self, end: int, *, with_state: bool = False, is_plain: bool = False) -> BlockName:
         assert end > 0

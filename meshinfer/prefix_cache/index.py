@@ -13,7 +13,7 @@ import hashlib
 import math
 import sqlite3
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache, lru_cache
 from itertools import starmap
@@ -23,7 +23,15 @@ from typing import Any
 import msgspec
 
 from meshinfer.base.ids import ModelId
-from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, DIGEST_BYTES, BlockName, BlockNames, CacheKind, KvBlock
+from meshinfer.prefix_cache.blocks import (
+    BLOCK_TOKENS,
+    DIGEST_BYTES,
+    TAG_BYTES,
+    BlockName,
+    BlockNames,
+    CacheKind,
+    KvBlock,
+)
 
 SERIES_LENGTH = 2
 """Number of a session's periodic (rolling) state snapshots that stay on disk.
@@ -254,6 +262,11 @@ class BlockIndex:
         )
         query += f" AND {_IS_VISIBLE}" if keeps_hidden else ""
         self.remove(serial for (serial,) in self._rows(tuple[int], query, model_id, model_digest))
+
+    def remove_chats(self, tags: Sequence[bytes]) -> None:
+        """Remove the entries of the chats with these tags (`blocks.chat_tag`), hidden ones too."""
+        query = f"SELECT serial FROM blocks WHERE substr(digest, 1, ?) IN ({','.join('?' * len(tags))})"  # noqa: S608 - placeholders
+        self.remove(serial for (serial,) in self._rows(tuple[int], query, TAG_BYTES, *tags))
 
     def hide(self, mesh_id: str) -> None:
         """Hide all entries from lookups, and tag them with `mesh_id`, until this node rejoins that mesh."""

@@ -134,6 +134,8 @@ class CachePrivacy:
             self._freed_bytes = sum(
                 self._store.clear(ModelId(each) or None, keeps_hidden=keeps_hidden) for each in cleared
             )
+        if rules.chats != self.rules.chats:
+            self._store.clear_chats([tag for tag, _, _ in rules.chats])
         if rules.is_off != self.rules.is_off:
             self._store.set_limits(replace(self._limits, enabled=self._limits.enabled and not rules.is_off))
         try:

@@ -69,6 +69,8 @@ class StoreState:
     cleared_at: dict[str, float] = field(default_factory=dict[str, float])
     """Time of the last clear for each model id. The empty id stands for all models."""
     generation: str = ""
+    cleared_chats: tuple[bytes, ...] = ()
+    """The tags of the chats whose blocks the store refuses."""
 
 
 class StoreGeneration(Protocol):

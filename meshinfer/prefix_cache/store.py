@@ -27,7 +27,7 @@ from pathlib import Path
 from meshinfer.base.ids import ModelId
 from meshinfer.prefix_cache import block_file
 from meshinfer.prefix_cache.block_file import Decrypt
-from meshinfer.prefix_cache.blocks import BlockName, BlockNames, CacheKind, KvBlock
+from meshinfer.prefix_cache.blocks import TAG_BYTES, BlockName, BlockNames, CacheKind, KvBlock
 from meshinfer.prefix_cache.index import BlockEntry, BlockIndex, DamagedIndex, ModelUsage, error_code, is_damage
 from meshinfer.prefix_cache.limits import CacheLimits, default_max_bytes, reserve_bytes
 from meshinfer.prefix_cache.storage import DiskStorage, MemoryStorage, Storage, StoreGeneration, StoreState
@@ -112,7 +112,7 @@ class BlockStore:
         return 0
 
     def put(self, block: KvBlock, used_at: float | None = None, *, cleared_at: float | None = None) -> bool:
-        """Store the layers of `block` that are missing. False if the cache is off or has no room.
+        """Store the layers of `block` that are missing. False if the cache is off or full, or its chat was cleared.
 
         Store each parent before its children. A full store refuses a block whose parent is missing.
 
@@ -131,7 +131,7 @@ class BlockStore:
                 # The `now + 1` bound ignores a clear whose timestamp lies in the future because the clock was set back.
                 # Such a timestamp would otherwise cause every replicated block to be refused.
                 return False
-            if (generation := self._storage.writable()) is None:
+            if self._is_of_cleared_chat(block) or (generation := self._storage.writable()) is None:
                 return False
             with self._writing(generation) as index:
                 index.touch(block.kind, [block.name], self._time_of(used_at))
@@ -252,6 +252,15 @@ class BlockStore:
             self._storage.sweep()
         return freed_bytes
 
+    def clear_chats(self, tags: Sequence[bytes]) -> None:
+        """Delete the blocks of the chats with these tags, and refuse them until the next call."""
+        with self._tolerant():  # record the tags first, because a response may still be running
+            self._storage.update(lambda state: replace(state, cleared_chats=tuple(tags)))
+        with self._tolerant():
+            with self._deleting(generation := self._current(), even_if_busy=True) as index:
+                index.remove_chats(tags)
+            _truncate_log(generation)
+
     def hide(self, mesh_id: str) -> None:
         """On changing meshes, hide all blocks until `reveal` is called with the old mesh's id, or else delete them."""
         with self._tolerant(), self._deleting(self._current(), even_if_busy=True) as index:
@@ -308,6 +317,8 @@ class BlockStore:
             with self._writing(generation) as index:
                 if self._storage.current() is not generation or self.cleared_at(block.kind.model_id) != cleared_at:
                     raise _Unavailable  # the cache was switched off or cleared while the file was being written
+                if self._is_of_cleared_chat(block):
+                    raise _Unavailable
                 if index.missing(block.kind, block.name, block.layers):  # another writer may have stored it
                     if not index.make_room(block, capacity_bytes, evicts_until):
                         raise _Unavailable
@@ -315,6 +326,9 @@ class BlockStore:
         finally:
             generation.remove(temporary)
         return True
+
+    def _is_of_cleared_chat(self, block: KvBlock) -> bool:
+        return block.name.digest[:TAG_BYTES] in self._storage.state().cleared_chats
 
     def _payloads(
         self,

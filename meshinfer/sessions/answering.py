@@ -34,7 +34,7 @@ from meshinfer.placement.eviction import MemoryInUse
 from meshinfer.placement.instance_choice import Begun, WarmInstances
 from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.placement.request_routing import RequestRouting, RoutedRequest
-from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
+from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, key_id_of
 from meshinfer.sessions.attempts import Attempts, FreePlaceElsewhere, Pause
 from meshinfer.sessions.events import EventStream
 from meshinfer.sessions.runner_channels import InstanceChannels, ReceivedRecord, RunnerChannels
@@ -121,7 +121,7 @@ class Answering:
         tracking = self.routing.tracking(self.request) if self.routing else nullcontext(self._routed)
         claims, urgency = self.planner.eviction.claims, priority_class(request.priority)
         with (
-            claims.using(request.model_id, urgency, is_guest=bool(request.cache_salt)) as use,
+            claims.using(request.model_id, urgency, is_guest=bool(key_id_of(request.cache_salt))) as use,
             tracking as self._routed,
         ):
             while True:

@@ -44,8 +44,11 @@ from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PrefillChunk, Pre
 TokenId = Annotated[int, between(0, 2**31 - 1)]
 Position = Annotated[int, between(0, 2**31 - 1)]
 
-CacheSalt = Annotated[str, sized(0, 32)]
-"""Partitions the prefix cache: sessions share entries only if their salts match. Each client key has its own salt."""
+CacheSalt = Annotated[str, sized(0, 128)]
+"""Partitions the prefix cache: sessions share entries only if their salts match. Each client key has its own salt.
+
+A chat's own part of a salt (`prefix_cache.blocks.chat_salt`) separates only the blocks on disk.
+"""
 
 MAX_GRAMMAR_CHARS = 2**20
 """The size limit for a complete grammar.

@@ -38,7 +38,7 @@ from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.prefix_cache.blocks import BlockNames, CacheKind, KvBlock
+from meshinfer.prefix_cache.blocks import BlockNames, CacheKind, KvBlock, chat_salt, chat_tag
 from meshinfer.prefix_cache.limits import CacheLimits
 from meshinfer.prefix_cache.privacy import CachePrivacy
 from meshinfer.prefix_cache.store import BlockStore
@@ -537,9 +537,9 @@ class FakeCaches:
             node: CachePrivacy(store, directory / node, CacheLimits()) for node, store in self.stores.items()
         }
 
-    def fill(self, node: NodeId, model_id: ModelId = MODEL_ID) -> None:
+    def fill(self, node: NodeId, model_id: ModelId = MODEL_ID, salt: str = "") -> None:
         """Store a block of about 1 MiB."""
-        name = BlockNames([1, 2, 3]).name(3)
+        name = BlockNames([1, 2, 3], salt).name(3)
         assert self.stores[node].put(KvBlock(CacheKind(model_id, model_id, "mlx", "f16"), name, 0, [bytes(MIB)]))
 
     async def reports(self, nodes: Collection[NodeId]) -> CacheReports:
@@ -551,6 +551,11 @@ class FakeCaches:
             return await self._decide(self._nodes[NODE_IDS[0]].rules.cleared(model_id, 1))
         self._nodes[node].clear(model_id)
         return await self.reports((node,))
+
+    async def clear_chat(self, key_id: str, cache_id: str) -> None:
+        await self._decide(
+            self._nodes[NODE_IDS[0]].rules.without_chat(chat_tag(chat_salt(key_id, cache_id)), key_id, 1)
+        )
 
     async def switch_mesh(self, *, on: bool) -> CacheReports:
         return await self._decide(self._nodes[NODE_IDS[0]].rules.switched(on=on, now_ms=1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import reduce
 from itertools import permutations
 
-from meshinfer.topology.cache_rules import ALL_MODELS, MOST_CLEARS, CacheRules
+from meshinfer.topology.cache_rules import ALL_MODELS, MOST_CHATS, MOST_CLEARS, CacheRules
 
 
 def test_on_undoes_only_the_off_that_it_has_seen() -> None:
@@ -30,3 +30,15 @@ def test_the_order_of_merges_does_not_matter_and_a_clear_of_everything_is_never_
     (merged,) = {reduce(CacheRules.merged, order) for order in permutations(sides)}
     assert len(merged.clears) == MOST_CLEARS
     assert merged.clears[0] == (ALL_MODELS, 1)
+
+
+def test_one_key_cannot_push_the_chat_of_another_off_the_list() -> None:
+    def many(first: int) -> CacheRules:
+        tags = (each.to_bytes(8) for each in range(first, first + MOST_CHATS))
+        return reduce(lambda rules, tag: rules.without_chat(tag, "busy", 10), tags, CacheRules())
+
+    sides = many(0), many(40), CacheRules().without_chat(b"the chat", "other", 1)
+    (merged,) = {reduce(CacheRules.merged, order) for order in permutations(sides)}
+    assert len(merged.chats) == MOST_CHATS
+    assert b"the chat" in [tag for tag, _, _ in merged.chats]
+    assert merged.has_same_clears(CacheRules())

@@ -7,6 +7,8 @@
 | PUT /cache    | `{"enabled": false}` switches it off on this node, and with `"scope": "mesh"` on all of them |
 
 No route deletes anything else. All three return the same structure, which lists the affected nodes.
+
+`DELETE /cache/{cache_id}` clears one chat of the caller from all disks. Clients may use it, so it returns nothing.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.naming.model_lookup import look_up
 from meshinfer.api.parameters.node_names import node_named
-from meshinfer.api.parameters.request_fields import ModelName, Strict, without_nulls
+from meshinfer.api.parameters.request_fields import CacheId, ModelName, Strict, without_nulls
+from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.node.cache_control import CacheReports
@@ -98,6 +101,10 @@ class _ClearQuery(BaseModel):
     """Name or id of a node; the whole mesh if it is left out."""
 
 
+class _ChatPath(BaseModel):
+    cache_id: CacheId
+
+
 class _SwitchBody(Strict):
     enabled: bool
     """Whether to store the prefix cache on disk. `false` also deletes the stored cache."""
@@ -127,6 +134,12 @@ class CacheApi(Endpoints):
         model_id = ALL_MODELS if query.model is None else await self._model_named(query.model)
         node = None if query.node is None else node_named(self._backend, query.node, "node")
         return self._response(await self._backend.cache.clear(model_id, node), has_cleared=True, of_mesh=node is None)
+
+    @route("DELETE", "/cache/{cache_id}", status=204, media_types=())
+    async def _clear_chat(self, request: Request) -> Response:
+        """Delete from all disks the cache of the caller's chat completions with this `cache_id`, and store no more."""
+        await self._backend.cache.clear_chat(client_key_id(request), validated(_ChatPath, request.path_params).cache_id)
+        return Response(status_code=204)
 
     @route("PUT", "/cache", answer=CacheAnswer, body=_SwitchBody)
     async def _switch(self, request: Request) -> Response:

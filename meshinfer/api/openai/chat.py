@@ -54,6 +54,7 @@ from meshinfer.api.openai.tools import (
 )
 from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
+    CacheId,
     Int,
     TextContent,
     TokenLimit,
@@ -163,6 +164,8 @@ class ChatBody(OpenAiBody):
     """
     background: bool = False
     """Go on if the connection or this node is lost. GET /v1/chat/completions/{id} resumes the stream at any node."""
+    cache_id: CacheId | None = None
+    """Gives this chat its own prefix cache on disk, which DELETE /cache/{cache_id} deletes."""
 
     @property
     def uses_old_functions(self) -> bool:
@@ -255,6 +258,7 @@ def to_ask(body: ChatBody) -> GenerationInput:
         may_truncate="truncation" not in body.model_fields_set,
         warnings=tuple(warnings),
         is_detached=body.background,
+        cache_id=body.cache_id or "",
         thinking_budget=first_budget(
             common.thinking_budget,
             body.thinking and body.thinking.budget_tokens,

@@ -67,6 +67,7 @@ def _whole(number: Any) -> Any:
 
 
 ModelName = Annotated[str, Field(min_length=1, max_length=256)]
+CacheId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$")]
 Int = Annotated[int, BeforeValidator(_whole)]
 
 TokenLimit = Annotated[Int, Field(gt=-(2**31), lt=2**31)]

@@ -209,7 +209,9 @@ class BlockExchange:
         not copied back.
         """
         own, other = self._node.own_card(), self._node.mesh.topology().by_id.get(node_id)
-        return other is not None and own.stores_cache and other.stores_cache and own.cache_rules == other.cache_rules
+        if other is None or not (own.stores_cache and other.stores_cache):
+            return False
+        return own.cache_rules.has_same_clears(other.cache_rules)
 
     def is_opening(self, node_id: NodeId) -> bool:
         """Whether a channel from `node_id` is being opened, which includes starting both transfer processes."""

@@ -20,6 +20,7 @@ from meshinfer.pipeline.caching.resume import ResumedSession
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.vision.image_positions import check_prompt
 from meshinfer.planning.capacity.kv_pool import Age, PoolClaim
+from meshinfer.prefix_cache.blocks import key_id_of
 from meshinfer.wire.records import OpenSession, priority_class
 from meshinfer.wire.runner_control import LoadSeat
 
@@ -98,7 +99,7 @@ class ScheduledSession:
     @property
     def client(self) -> tuple[str, str]:
         """The session's (origin, client) pair for fair queueing. A client key counts as one client on all origins."""
-        return "" if self.record.cache_salt else self.channel.peer, self.record.client
+        return "" if key_id_of(self.record.cache_salt) else self.channel.peer, self.record.client
 
     @property
     def rank(self) -> int:
@@ -197,8 +198,8 @@ class WaitingSessions:
         The promoted session then preempts a client key's session. Moving it to the front of the queue would not be
         enough, because responses can last for hours.
         """
-        own = [each for each in self._queue if not each.record.cache_salt and each.record.priority <= 0]
-        is_shut_out = running and all(each.record.cache_salt for each in running)
+        own = [each for each in self._queue if not key_id_of(each.record.cache_salt) and each.record.priority <= 0]
+        is_shut_out = running and all(key_id_of(each.record.cache_salt) for each in running)
         for session in own:
             session.owed_since = min(session.owed_since, now) if is_shut_out else math.inf
         if own and is_shut_out:

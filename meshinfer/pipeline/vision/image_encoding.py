@@ -23,6 +23,7 @@ from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_positions import span_of
+from meshinfer.prefix_cache.blocks import key_id_of
 from meshinfer.wire.images import Image, PromptImage
 from meshinfer.wire.records import AskLayout, ImageFile, ImageWanted, LayoutReply, SessionFailed
 
@@ -161,7 +162,7 @@ class ImageEncoding:
         if encoder.layout(file.width, file.height).runs != image.runs:
             raise BadInput("an image's tokens in the prompt do not match its size", do="send the request again")
         self._cache.make_room()
-        features: Features = yield from encoder.encode(file, reader.session.record.cache_salt)
+        features: Features = yield from encoder.encode(file, key_id_of(reader.session.record.cache_salt))
         self._cache.add(reader.session.number, image, features, is_shared=reader.adds_features)
         reader.wanted, reader.file, reader.is_due = None, None, False
         log.info("session %d: encoded an image of %d × %d pixels", reader.session.number, file.width, file.height)
@@ -207,10 +208,10 @@ class ImageEncoding:
 def _shares_features(session: ScheduledSession) -> bool:
     """Whether the session may share image features with other sessions.
 
-    A session with a cache salt may not: features are unsalted, so a hit would reveal that another client has sent the
+    A session of a client's key may not: features are unsalted, so a hit would reveal that another client has sent the
     same image.
     """
-    return session.record.shares_caches and not session.record.cache_salt
+    return session.record.shares_caches and not key_id_of(session.record.cache_salt)
 
 
 def _ahead(reader: _SessionImages, position: int) -> list[PromptImage]:

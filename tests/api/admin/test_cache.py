@@ -38,6 +38,18 @@ async def test_a_clear_takes_one_node_one_model_or_everything(tmp_path: Path) ->
         assert await cached(server) == [[], [], []]
 
 
+async def test_a_client_clears_only_its_own_chat(tmp_path: Path) -> None:
+    async with running(tmp_path) as server:
+        keys = [(await server.http("POST", "/keys", json={"name": name})).json()["key"] for name in ("ann", "bob")]
+        ann, bob = ({"authorization": f"Bearer {key}"} for key in keys)
+        for node, headers in zip(NODE_IDS, (ann, bob, {}), strict=True):
+            await server.http("POST", "/v1/chat/completions", json={**ASK, "cache_id": "one"}, headers=headers)
+            server.backend.cache.fill(node, salt=server.backend.requests[-1].cache_salt)
+        for cache_id, status, first in (("x" * 65, 400, [MODEL]), ("two", 204, [MODEL]), ("one", 204, [])):
+            assert (await server.http("DELETE", f"/cache/{cache_id}", headers=ann)).status_code == status
+            assert await cached(server) == [first, [MODEL], [MODEL]]
+
+
 async def test_nodes_that_were_not_reached_are_named(tmp_path: Path) -> None:
     async with running(tmp_path) as server:
         server.backend.cache.failures = {NODE_IDS[1]: DeadlineExceeded("late"), NODE_IDS[2]: Refused("it is leaving")}

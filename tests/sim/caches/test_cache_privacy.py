@@ -13,6 +13,7 @@ from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.planning.workload import Workload
+from meshinfer.prefix_cache.blocks import TAG_BYTES, chat_salt, chat_tag
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.wire.requests import Generated
 from tests.sim.whole_agents import simulate
@@ -36,9 +37,15 @@ def storing(cluster: Cluster) -> set[str]:
     return {node.name for node in cluster.nodes if node.block_store.size_bytes}
 
 
-async def cached_tokens(cluster: Cluster, origin: SimNode, *, stores_cache: bool = True) -> int:
+def stored_tags(cluster: Cluster) -> set[bytes]:
+    stores = (node.block_store for node in cluster.nodes)
+    entries = (each for store in stores for _, digest in store.models() for each in store.entries(digest, range(1000)))
+    return {each.name.digest[:TAG_BYTES] for each in entries}
+
+
+async def cached_tokens(cluster: Cluster, origin: SimNode, *, stores_cache: bool = True, salt: str = "") -> int:
     """Ask, and wait for the replicas."""
-    request = replace(cluster.request(PROMPT, 4, workload=WORKLOAD), stores_cache=stores_cache)
+    request = replace(cluster.request(PROMPT, 4, workload=WORKLOAD), stores_cache=stores_cache, cache_salt=salt)
     async with origin.services.sessions.generate(request) as events:
         tokens = [event async for event in events if isinstance(event, Generated)]
     assert tuple(token.token_id for token in tokens) == exact_answer(PROMPT, 7, 4)
@@ -58,6 +65,32 @@ def test_a_cleared_conversation_is_gone_from_disks_and_memory() -> None:
         assert not storing(cluster)
         assert await cached_tokens(cluster, origin) == 0
         assert storing(cluster)
+
+    play(scenario)
+
+
+def test_a_cleared_chat_leaves_all_disks_and_other_chats_stay() -> None:
+    async def scenario(cluster: Cluster) -> None:
+        def sizes() -> list[int]:
+            return [node.block_store.size_bytes for node in cluster.nodes]
+
+        origin = cluster.nodes[0]
+        await cached_tokens(cluster, origin, salt=chat_salt("ann", "kept"))
+        await cached_tokens(cluster, origin, salt=chat_salt("bob", "secret"))
+        before = sizes()
+        assert await cached_tokens(cluster, origin, salt=chat_salt("ann", "secret")) > 0
+        away = next(
+            node for node, size in zip(cluster.nodes, before, strict=True) if node.block_store.size_bytes > size
+        )
+        staying = [node for node in cluster.nodes if node is not away]
+        cluster.kill(away)
+        await cache(staying[0]).clear_chat("ann", "secret")
+        await cluster.restart(away)
+        await cluster.settle(cluster.live(), 120)
+        await trio.sleep(REPLICATION_SECONDS)
+        assert chat_tag(chat_salt("ann", "secret")) not in stored_tags(cluster)
+        await cached_tokens(cluster, staying[0], salt=chat_salt("ann", "secret"))  # as a response that still runs
+        assert stored_tags(cluster) == {chat_tag(chat_salt("ann", "kept")), chat_tag(chat_salt("bob", "secret"))}
 
     play(scenario)
 
