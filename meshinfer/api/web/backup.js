@@ -72,7 +72,7 @@ function combined(stored, chat) {
   const changedAt = ({ changed, updated }) => changed ?? updated;
   const settings = changedAt(chat) > changedAt(stored) ? chat : stored;
   const [shown, other] = chat.updated > stored.updated ? [chat, stored] : [stored, chat];
-  return { ...settings, imported: stored.imported, updated: shown.updated, messages: merged(shown.messages, other.messages) };
+  return { ...settings, cacheId: stored.cacheId, imported: stored.imported, updated: shown.updated, messages: merged(shown.messages, other.messages) };
 }
 
 function canonical(value) {
@@ -136,5 +136,5 @@ function isMessage(message) {
 
 const isChat = shape(
   { id: isId, updated: isNumber, messages: listOf(isMessage) },
-  { title: isText, model: isText, changed: isNumber, options: shape({}, { system: isText, thinking: isText }) },
+  { title: isText, cacheId: isId, model: isText, changed: isNumber, options: shape({}, { system: isText, thinking: isText }) },
 );

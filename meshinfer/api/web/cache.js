@@ -27,7 +27,8 @@ export function Cache() {
     change(question, "DELETE", model ? `cache?${new URLSearchParams({ model })}` : "cache");
   };
   const toggle = (scope, where, isOn) => {
-    const flip = () => change(isOn && `Delete the cache on ${where}, and store no more?`, "PUT", "cache", { enabled: !isOn, scope });
+    const question = `Delete the cache on ${where}, and store no more? New batches and uploaded files are then refused there.`;
+    const flip = () => change(isOn && question, "PUT", "cache", { enabled: !isOn, scope });
     return html`<button type="button" disabled=${busy} onClick=${flip}>Switch ${isOn ? "off" : "on"} for ${where}</button>`;
   };
   const own = answer.nodes.find((node) => node.node_id === nodeId);

@@ -3,9 +3,10 @@
 import { attachmentsOf, withAdded } from "./attachments.js";
 import { ChatList } from "./chat_list.js";
 import { chatModels, ChatOptions, ModelChoice, usualModel } from "./chat_options.js";
+import { discardCache } from "./completion_stream.js";
 import { Composer } from "./composer.js";
-import { all, find, keepOptions, lacksSpace, newId, onChange, save, title, update, usualOptions } from "./conversations.js";
-import { hasPrivateDrafts, keepDraft, NEW, readDraft, setDraftsPrivate } from "./drafts.js";
+import { all, cacheIdOf, find, keepOptions, lacksSpace, newId, onChange, save, title, update, usualOptions } from "./conversations.js";
+import { hasPrivateDrafts, keepDraft, keepForm, NEW, readDraft, readForm, setDraftsPrivate } from "./drafts.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
@@ -28,8 +29,9 @@ const IDEAS = [
 ];
 
 const WITH = "with:";
-// The options of the chat that has no message yet. They outlive the panel, as its draft does.
-let newOptions = {};
+// The `model` and `options` of the chat that has no message yet. They are kept as its draft is.
+const CHOICES = `${NEW} choices`;
+const keepChoices = (changes) => keepForm(CHOICES, { ...readForm(CHOICES), ...changes });
 
 /** The address of a new chat with this model. */
 export const chatWith = (model) => `#/chat/${WITH}${encodeURIComponent(model)}`;
@@ -40,7 +42,13 @@ export function Chat({ id }) {
   const stored = isNew ? null : find(id);
   // The storage key of the unsent text, which survives even if another tab deletes the chat.
   const draft = isNew ? NEW : id;
-  const [chosen, setChosen] = useState(() => new URLSearchParams(id.replace(WITH, "model=")).get("model") ?? "");
+  const named = new URLSearchParams(id.replace(WITH, "model=")).get("model");
+  const { model: keptModel = "", options: newOptions = {} } = readForm(CHOICES) ?? {};
+  const [chosen, setChosen] = useState(named ?? keptModel);
+  useEffect(() => {
+    if (named) keepChoices({ model: named });
+  }, [named]);
+  const [clearing, setClearing] = useState(null); // the id of the chat whose cache is being deleted
   const [, redraw] = useState(0);
   const unbegun = () => ({ model: chosen, options: { ...usualOptions(), ...newOptions, isPrivate: [draft, NEW].some(hasPrivateDrafts) } });
   const conversation = { id: "", messages: [], options: {}, ...(stored ?? unbegun()) };
@@ -59,16 +67,27 @@ export function Chat({ id }) {
     return () => (document.title = "meshinfer");
   }, [tabTitle]);
 
-  const choose = (other) => (stored ? update(id, () => ({ model: other })) : setChosen(other));
+  const choose = (other) => {
+    if (stored) return update(id, () => ({ model: other }));
+    setChosen(other);
+    keepChoices({ model: other });
+    if (named) location.replace(chatWith(other));
+  };
   const setOptions = (changes) => {
+    // The laptops refuse a deleted cache's id, so the chat gets another in case it is stored again.
+    const hides = stored && changes.isPrivate && { cacheId: newId() };
     if ("isPrivate" in changes) {
       setDraftsPrivate(draft, changes.isPrivate);
       // Text that waits in a private new chat is stored only if that chat itself is switched.
       const isWaiting = newOptions.system || Object.keys(readDraft(NEW)).length > 0;
       if (!stored || !isWaiting) setDraftsPrivate(NEW, changes.isPrivate);
     }
-    if (stored) keepOptions(update(id, (now) => ({ options: { ...now.options, ...changes } }))?.options ?? options);
-    else newOptions = { ...newOptions, ...changes };
+    if (stored) keepOptions(update(id, (now) => ({ ...hides, options: { ...now.options, ...changes } }))?.options ?? options);
+    else keepChoices({ options: { ...readForm(CHOICES)?.options, ...changes } });
+    if (hides) {
+      setClearing(id);
+      discardCache(cacheIdOf(stored)).then(() => setClearing((now) => (now === id ? null : now)));
+    }
     redraw((count) => count + 1);
   };
   const edit = (index) => {
@@ -79,16 +98,17 @@ export function Chat({ id }) {
     const asked = [{ role: "user", ...question }];
     const next =
       update(conversation.id, (now) => ({ messages: withVersion(now.messages, edited ?? now.messages.length, asked) })) ??
-      save({ id: newId(), model, options, updated: Date.now(), messages: asked });
+      save({ id: newId(), cacheId: newId(), model, options, updated: Date.now(), messages: asked });
     setEdited(null);
     if (next.id !== id) {
       location.hash = `#/chat/${next.id}`;
       keepOptions(options);
-      newOptions = {};
+      keepForm(CHOICES);
       setChosen(model);
     }
     answer({ id: next.id, model }, next.messages.length);
   };
+  const suggest = useRef(null);
   const question = messages.findLastIndex((message) => message.role === "user");
   const again = (other = model) => answer({ id, model: other }, question + 1);
   const fix = fixOf(messages.at(-1), { models, options, again, setOptions, edit: () => edit(question) });
@@ -99,7 +119,7 @@ export function Chat({ id }) {
   const makeSpace = () => {
     const others = conversations.filter((one) => one.id !== id);
     const older = others.slice(Math.floor(others.length / 2));
-    if (!confirm(`Delete the ${older.length} oldest of ${conversations.length} chats?`)) return;
+    if (!confirm(`Delete the ${older.length} oldest of ${conversations.length} chats? They cannot be restored without a backup.`)) return;
     for (const one of older) deleteChat(one.id);
     update(id, () => ({}));
   };
@@ -128,15 +148,15 @@ export function Chat({ id }) {
         </button>
         <${ModelChoice} model=${model} onChange=${choose} disabled=${writing !== null} />
         ${stored && html`<button class="quiet" type="button" aria-label="Export as Markdown" title="Export as Markdown" onClick=${toExport}><${Icon} name="download" /></button>`}
-        <${ChatOptions} options=${options} onChange=${setOptions} hasMessages=${messages.length > 0} />
+        <${ChatOptions} options=${options} onChange=${setOptions} hasMessages=${messages.length > 0} hasOldCache=${!conversation.cacheId} />
         <a class="only-narrow quiet button" href="#/chat" aria-label="New chat" title="New chat"><${Icon} name="edit" /></a>
       </header>
-      ${options.isPrivate && html`<div><p class="notice privacy" role="note"><${Icon} name="lock" /><span><strong>Private chat.</strong> Not stored, and gone after a reload.</span></p></div>`}
+      ${options.isPrivate && html`<div><p class="notice privacy" role="note"><${Icon} name="lock" /><span><strong>Private chat.</strong> Not stored, and gone after a reload.${clearing === id && " Its cache is being deleted from the laptops' disks …"}</span></p></div>`}
       ${exporting.failure && html`<div><${Problem} ...${exporting.failure} /></div>`}
       ${lacksSpace(conversation) && html`<div><${Problem} error=${STORAGE_FULL} fix=${conversations.length > 1 ? { label: "Delete the oldest chats", act: makeSpace } : { label: "Export it", act: toExport }} /></div>`}
       ${!isNew && !stored && html`<div><p class="notice" role="status">This chat was deleted, or was private. Your next message begins a new one.</p></div>`}
-      <${Messages} key=${conversation.id} title=${title(conversation)} messages=${messages} writing=${writing} edited=${edited} fix=${fix} begin=${model && begin} edit=${edit} ...${actions} />
-      ${edited !== null && html`<p class="hint">You are editing a message. Its earlier version stays in the chat. <button type="button" class="quiet" onClick=${() => setEdited(null)}>Cancel</button></p>`}
+      <${Messages} key=${conversation.id} title=${title(conversation)} messages=${messages} writing=${writing} edited=${edited} fix=${fix} suggest=${model && ((idea) => suggest.current(idea))} edit=${edit} ...${actions} />
+      ${edited !== null && html`<p class="hint">You are editing a message. Its earlier version stays in the chat. <button type="button" class="quiet" onClick=${() => edit(null)}>Cancel</button></p>`}
       ${isEditLost && html`<p class="notice" role="status">Another tab has changed the message that you were editing. Your text would now be sent as a new message.</p>`}
       ${!can(model, "vision") && messages.slice(0, edited ?? undefined).some((message) => message.images) && html`<p class="hint">${shortModel(model)} does not see the images of this chat.</p>`}
       ${messages.length === 0 && options.system?.trim() && html`<p class="hint system" dir="auto">System prompt: ${options.system}</p>`}
@@ -149,7 +169,8 @@ export function Chat({ id }) {
         busy=${writing !== null}
         onSend=${begin}
         onStop=${() => stop(id)}
-        onCancel=${() => setEdited(null)}
+        onCancel=${() => edit(null)}
+        suggest=${suggest}
         onEditLast=${question >= 0 && !writing && edited === null ? () => setEdited(question) : null}
         key=${`${draft} ${edited}`}
         draft=${edited === null ? draft : `${draft} edit`}
@@ -228,7 +249,7 @@ function useConversations() {
   return list;
 }
 
-function Messages({ title, messages, writing, edited, again, goOn, show, fix, begin, edit }) {
+function Messages({ title, messages, writing, edited, again, goOn, show, fix, suggest, edit }) {
   const area = useRef(null);
   const follows = useRef(true);
   const [isAway, setAway] = useState(false);
@@ -248,7 +269,7 @@ function Messages({ title, messages, writing, edited, again, goOn, show, fix, be
   });
   const last = messages.at(-1);
   return html`<div class="messages" ref=${area} onScroll=${onScroll} onLoadCapture=${() => follows.current && toEnd()} tabindex="0" role="group" aria-label="Messages">
-    ${messages.length === 0 ? html`<${Welcome} begin=${begin} />` : html`<h1 class="hidden">${title}</h1>`}
+    ${messages.length === 0 ? html`<${Welcome} suggest=${suggest} />` : html`<h1 class="hidden">${title}</h1>`}
     ${messages.map(
       (message, index) => html`<${Message}
         key=${index}
@@ -267,15 +288,15 @@ function Messages({ title, messages, writing, edited, again, goOn, show, fix, be
   </div>`;
 }
 
-function Welcome({ begin }) {
+function Welcome({ suggest }) {
   return html`<div class="welcome">
     <h1>What would you like to know?</h1>
     ${
-      begin
+      suggest
         ? html`<p>Your laptops run the model together. Nothing leaves your network.</p>
           <p>To ask about a document, a spreadsheet or an e-mail, drop it here or attach it below.</p>
           <ul>
-            ${IDEAS.map((idea) => html`<li><button type="button" onClick=${() => begin({ content: idea })}>${idea}</button></li>`)}
+            ${IDEAS.map((idea) => html`<li><button type="button" onClick=${() => suggest(idea)}>${idea}</button></li>`)}
           </ul>`
         : html`<p>There is no model here yet.</p>
           <a class="button primary" href="#/models"><${Icon} name="download" />Download a model</a>`

@@ -17,7 +17,7 @@ export function ChatList({ list, current, open, onClose }) {
     if (open) (element.current.querySelector("[aria-current]") ?? element.current.querySelector("a")).focus();
   }, [open]);
   const forget = (conversation) => {
-    if (!confirm(`Delete "${title(conversation)}"?`)) return;
+    if (!confirm(`Delete "${title(conversation)}"? It cannot be restored without a backup.`)) return;
     if (conversation.id === current) location.hash = "#/chat";
     deleteChat(conversation.id);
   };
@@ -56,12 +56,17 @@ function Rename({ conversation, onDone }) {
     isOver.current = true;
     onDone();
   };
+  const cancel = () => {
+    isOver.current = true; // the question takes the focus
+    if (field.current.value.trim() === title(conversation) || confirm("Discard the new name?")) end(false);
+    else isOver.current = false;
+  };
   const submit = (event) => {
     event.preventDefault();
     end(true);
   };
   return html`<form onSubmit=${submit}>
     <input ref=${field} aria-label="Name of the chat" autocomplete="off" dir="auto" maxlength="200" value=${name} onInput=${(event) => setName(event.target.value)}
-      onBlur=${() => end(true)} onKeyDown=${(event) => event.key === "Escape" && end(false)} />
+      onBlur=${() => end(true)} onKeyDown=${(event) => event.key === "Escape" && cancel()} />
   </form>`;
 }

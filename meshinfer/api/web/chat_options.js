@@ -62,10 +62,12 @@ export function requestFields(options) {
   return { ...Object.fromEntries(numbers), ...(thinking && (thinking === "on" ? { enable_thinking: true } : { reasoning_effort: thinking })) };
 }
 
-const PRIVATE = "Make this chat private? It is deleted from this browser's storage, and ends when you close or reload the page.";
+const PRIVATE = "Make this chat private? It is deleted from this browser's storage and the laptops' disks, and ends when you close or reload the page.";
+const OLD_CACHE = " Only what the laptops cached before their update stays, until it expires or the cache is cleared.";
+const NOT_PRIVATE = "Store this chat? All its messages are saved in this browser now, and cached on the laptops' disks with the next one. To keep it private, open a new chat and switch Private off there.";
 
 /** The menu of a chat's options. `onChange` is called with only the options that changed. */
-export function ChatOptions({ options, onChange, hasMessages }) {
+export function ChatOptions({ options, onChange, hasMessages, hasOldCache }) {
   // Store the raw text after each keystroke, because every live update re-renders the fields from `options`.
   const set = (name) => (event) => onChange({ [name]: event.target.value });
   const clamp = (name) => ({ target: { validity, min, max, step, value } }) => {
@@ -73,7 +75,8 @@ export function ChatOptions({ options, onChange, hasMessages }) {
     else if (validity.stepMismatch && step === "1") onChange({ [name]: String(Math.round(value)) });
   };
   const setPrivate = ({ target }) => {
-    if (target.checked && hasMessages && !confirm(PRIVATE)) target.checked = false;
+    const question = target.checked ? PRIVATE + (hasOldCache ? OLD_CACHE : "") : NOT_PRIVATE;
+    if (hasMessages && !confirm(question)) target.checked = !target.checked;
     else onChange({ isPrivate: target.checked });
   };
   const box = useRef(null);
@@ -120,7 +123,7 @@ export function ChatOptions({ options, onChange, hasMessages }) {
           </label>`,
         )}
       </div>
-      <p class="hint">New chats begin with the options that you used last, except those of private chats. They stay private in this tab until you switch that off.</p>
+      <p class="hint">New chats begin with the options that you used last, except those of private chats. They stay private in this tab until you switch that off in a new chat.</p>
     </div>
   </details>`;
 }

@@ -14,7 +14,10 @@ const RETRY_MS = 500;
 // A request that fails this often although its laptop responds is at fault itself, for example by its size.
 const MOST_FAILED_REQUESTS = 3;
 const DISCARDED = "meshinfer.discarded.";
-const DISCARD_MS = 5_000; // the interval between attempts to delete a completion
+const UNCACHED = "meshinfer.uncached.";
+// The storage notes each pending deletion under one of these prefixes and an id.
+const DELETION_PATHS = { [DISCARDED]: PATH, [UNCACHED]: "cache" };
+const DISCARD_MS = 5_000; // the interval between attempts at a deletion
 const discarding = new Set();
 
 /**
@@ -112,22 +115,31 @@ async function pause(signal) {
   signal.throwIfAborted();
 }
 
-/** Stop a detached completion, and delete its copies. The page keeps trying, also after a reload. */
-export async function discard(id) {
-  if (!id || discarding.has(id)) return;
-  discarding.add(id);
+/** Stop a detached completion, and delete its copies. */
+export const discard = (id) => deleteOnLaptops(DISCARDED, id);
+
+/** Delete a chat's prefix cache from all disks. They refuse that id from then on. */
+export const discardCache = (cacheId) => deleteOnLaptops(UNCACHED, cacheId);
+
+/** The page keeps trying, also after a reload. */
+async function deleteOnLaptops(prefix, id) {
+  const key = prefix + id;
+  if (!id || discarding.has(key)) return;
+  discarding.add(key);
   try {
-    localStorage.setItem(DISCARDED + id, "");
+    localStorage.setItem(key, "");
   } catch {
     // The storage is full, so the attempts end with the page.
   }
-  const isSettled = () => send("DELETE", `${PATH}/${id}`).then(Boolean, (error) => !isTransient(error, id));
+  const isSettled = () => send("DELETE", `${DELETION_PATHS[prefix]}/${id}`).then(Boolean, (error) => !isTransient(error, id));
   while (!(await isSettled())) await new Promise((resolve) => setTimeout(resolve, DISCARD_MS));
-  localStorage.removeItem(DISCARDED + id);
-  discarding.delete(id);
+  localStorage.removeItem(key);
+  discarding.delete(key);
 }
 
-/** Delete the completions that a closed page could not delete. */
+/** Delete what a closed page could not delete. */
 export function discardLeftovers() {
-  for (const key of Object.keys(localStorage)) if (key.startsWith(DISCARDED)) discard(key.slice(DISCARDED.length));
+  for (const prefix of Object.keys(DELETION_PATHS)) {
+    for (const key of Object.keys(localStorage)) if (key.startsWith(prefix)) deleteOnLaptops(prefix, key.slice(prefix.length));
+  }
 }

@@ -23,11 +23,12 @@ const hasFiles = (event) => event.dataTransfer?.types.includes("Files");
  * - `initial`: the message being edited. `onCancel` ends the edit.
  * - `onEditLast`: called when the user presses the up arrow in an empty field.
  * - `early`: the models are not known yet. A message sent meanwhile waits until they are.
+ * - `suggest`: a ref that gets a function for a suggested message. It sends that, or else adds it to what is waiting here.
  * - `toVision`: the fix to offer if `model` does not accept images.
  *
  * `autocomplete="off"` keeps the text out of the file from which a browser restores its tabs.
  */
-export function Composer({ model, earlier, toVision, draft, initial, early, disabled, busy, onSend, onStop, onCancel, onEditLast }) {
+export function Composer({ model, earlier, toVision, draft, initial, early, disabled, busy, onSend, onStop, onCancel, onEditLast, suggest }) {
   const [first] = useState(() => (readDraft(draft).content === undefined && initial) || readDraft(draft));
   const [text, setText] = useState(first.content ?? "");
   // Whether a submitted message is waiting for the model list or for its files.
@@ -79,6 +80,12 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
     onSend({ content, ...messageFields(attachments) });
     setText("");
     setAttachments([]);
+    field.current.focus();
+  };
+  suggest.current = (idea) => {
+    const typed = field.current.value.trim();
+    if (!typed && !hasAdded) return onSend({ content: idea });
+    setText(typed ? `${typed}\n\n${idea}` : idea);
     field.current.focus();
   };
   useLayoutEffect(() => {

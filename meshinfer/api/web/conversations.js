@@ -33,6 +33,9 @@ export function find(id) {
 
 export const newId = () => crypto.getRandomValues(new Uint32Array(2)).join("-");
 
+/** The id of a chat's prefix cache on the laptops. Chats of releases up to 0.10.0 lack the field. */
+export const cacheIdOf = ({ id, cacheId }) => cacheId ?? id;
+
 /** The options of the latest chat that was not private. */
 export function usualOptions() {
   try {

@@ -46,6 +46,12 @@ export function keepDraft(id, draft = {}) {
   }
 }
 
+/** Keep the values of a form as a draft. Omitting `values` removes them. */
+export const keepForm = (id, values) => keepDraft(id, { content: JSON.stringify(values) });
+
+/** The values that `keepForm` has kept, or null. */
+export const readForm = (id) => JSON.parse(readDraft(id).content ?? "null");
+
 // A failure of the database is ignored: the draft then has only the text after a reload.
 const changeSources = (change) => transact("readwrite", change).catch(() => {});
 

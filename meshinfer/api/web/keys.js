@@ -29,7 +29,7 @@ export function Keys() {
     });
   };
   const remove = (key) => {
-    if (!confirm(`Remove the key ${key} on all nodes?`)) return;
+    if (!confirm(`Remove the key ${key} on all nodes? The programs and browsers that use it lose access at once.`)) return;
     const path = `keys/${encodeURIComponent(key)}`;
     run(async () => {
       try {

@@ -4,7 +4,7 @@ import { call } from "./api.js";
 import { Catalogue } from "./catalogue.js";
 import { chatWith } from "./chat.js";
 import { Fit } from "./fit.js";
-import { bytes, shortModel } from "./format.js";
+import { bytes, listed, shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { can, capabilitiesOf, listedModels, nodeName, useLive } from "./live.js";
@@ -46,7 +46,7 @@ function Remains({ model_id, remains = [], weights_kept_for: others, dismiss }) 
 }
 
 function Held({ model, onDeleted }) {
-  const { nodeId } = useLive();
+  const { nodeId, instances, own_models: own } = useLive();
   const [open, setOpen] = useState(false);
   const { run, busy, failure } = useAction();
   const isLoaded = model.instance_state !== "";
@@ -54,8 +54,18 @@ function Held({ model, onDeleted }) {
   const isHere = holders.includes(nodeId);
   const part = (id) => id in model.part_bytes && `: ${bytes(model.part_bytes[id])} of them`;
   const remove = () => {
-    const last = model.node_ids.some((id) => id !== nodeId && !part(id)) ? " Copies that were pulled there stay." : " No other node has the whole model.";
-    if (!confirm(`Delete ${shortModel(model.model_id)} from this node, and its automatic copies from other nodes?${last}`)) return;
+    const name = shortModel(model.model_id);
+    const isElsewhere = model.node_ids.some((id) => id !== nodeId && !part(id));
+    const runsHere = Object.values(instances).some((one) => one.model_id === model.model_id && one.seats.some((seat) => seat.node_id === nodeId));
+    // The condition of `delete_model` in api/admin/models.py.
+    const unloads = isLoaded && (runsHere || !isElsewhere) ? " The model is unloaded on all nodes." : "";
+    const last = isElsewhere ? "Copies that were pulled there stay." : "No other node has the whole model.";
+    const users = Object.keys(own).filter((one) => own[one].model_id === model.model_id);
+    const question =
+      users.length > 0
+        ? `Delete ${name} from the list of models? Its weights stay for ${listed(users)}.`
+        : `Delete ${name} from this node, and its automatic copies from other nodes?${unloads} ${last}`;
+    if (!confirm(question)) return;
     const path = model.model_id.split("/").map(encodeURIComponent).join("/");
     run(async () => onDeleted(await call("DELETE", `models/${path}`)));
   };

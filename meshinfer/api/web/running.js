@@ -13,7 +13,7 @@ import { ask } from "./answer.js";
 import { ApiError } from "./api.js";
 import { requestFields } from "./chat_options.js";
 import { discard, discardLeftovers } from "./completion_stream.js";
-import { all, find, isBeingWritten, lacksSpace, LEASE_MS, newId, onChange, remove, update } from "./conversations.js";
+import { all, cacheIdOf, find, isBeingWritten, lacksSpace, LEASE_MS, newId, onChange, remove, update } from "./conversations.js";
 import { withFiles } from "./files.js";
 import { shortModel } from "./format.js";
 import { useEffect, useState } from "./html.js";
@@ -213,7 +213,8 @@ async function contentOf(message, model, lost, isQuestion) {
 }
 
 /** Build the chat request. The last message is the pending response, which is empty unless it is being continued. */
-async function body({ model, messages, options = {} }, lostImages) {
+async function body(conversation, lostImages) {
+  const { model, messages, options = {} } = conversation;
   const system = options.system?.trim() ? [{ role: "system", content: options.system }] : [];
   const said = messages
     .filter((message) => message.role === "user" || message.content)
@@ -222,6 +223,7 @@ async function body({ model, messages, options = {} }, lostImages) {
     model,
     messages: [...system, ...(await Promise.all(said))],
     ...(messages.at(-1).content && { continue_final_message: true }),
+    cache_id: cacheIdOf(conversation),
     ...(options.isPrivate && { prompt_cache_retention: "in_memory" }),
     ...requestFields(options),
   };

@@ -28,7 +28,9 @@ def test_the_cache_is_cleared_and_switched(start_node: Callable[..., Any], open_
         clear.click()
         expect(page.get_by_text("Freed 1.0 MiB on 2 nodes. laptop-2 was not reached")).to_be_visible()
         expect(clear).to_have_count(0)
-        page.get_by_role("button", name="Switch off for all nodes").click()
+        with page.expect_event("dialog") as asked:
+            page.get_by_role("button", name="Switch off for all nodes").click()
+        assert "New batches and uploaded files are then refused" in asked.value.message
         expect(page.get_by_text("off for the mesh")).to_have_count(2)
         for switch in ("off", "on"):
             page.get_by_role("button", name=f"Switch {switch} for this node").click()

@@ -7,13 +7,14 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 import trio
 from playwright.sync_api import Locator, Page, expect
 
 from tests.api.web.conftest import Node
 from tests.api.web.test_chat import FILL_STORAGE
-from tests.tools.backend import Script
+from tests.tools.backend import NODE_IDS, Script
 from tests.tools.text import tiny_tokenizer
 
 
@@ -313,3 +314,70 @@ def test_thinking_and_samplers_reach_the_request(node: Node, page: Page):
     with page.expect_request("**/chat/completions") as request:
         say(node, page, "Go", "Gone.")
     assert (request.value.post_data_json["reasoning_effort"], node.backend.requests[-1].sampling.top_k) == ("off", 7)
+
+
+def refuse_questions(page: Page) -> None:
+    page.evaluate("window.asked = []; window.confirm = (question) => !asked.push(question); 0")
+
+
+def test_a_chat_that_becomes_private_leaves_the_disks_also_after_a_reload(node: Node, page: Page):
+    say(node, page, "one", "A")
+    store = node.backend.cache.stores[NODE_IDS[1]]
+    node.backend.cache.fill(NODE_IDS[1])
+    others_bytes = store.size_bytes
+    for is_reached in (True, False):
+        node.backend.cache.fill(NODE_IDS[1], salt=node.backend.requests[-1].cache_salt)
+        assert store.size_bytes > others_bytes
+        if is_reached:
+            with page.expect_response("**/cache/*"):
+                set_private(page, True)
+            set_private(page, False)
+            say(node, page, "two", "B")
+        else:
+            with page.route("**/cache/*", lambda route: route.abort()):
+                set_private(page, True)
+                expect(page.get_by_text("Its cache is being deleted")).to_be_visible()
+            with page.expect_response("**/cache/*"):
+                page.reload()
+        assert store.size_bytes == others_bytes
+
+
+def test_a_private_chat_an_edit_and_a_name_stay_unless_the_user_agrees(node: Node, page: Page):
+    set_private(page, True)
+    say(node, page, "SECRET", "A")
+    refuse_questions(page)
+    page.get_by_label("Options").click()
+    page.get_by_label("Private").click()
+    expect(page.get_by_label("Private")).to_be_checked()
+    page.keyboard.press("Escape")
+    assert "SECRET" not in storage(page)
+    button(page, "Edit this message").click()
+    expect(field(page)).to_have_value("SECRET")
+    field(page).fill("changed")
+    field(page).press("Escape")
+    button(page, "Cancel").click()
+    expect(field(page)).to_have_value("changed")
+    listed(page).hover()
+    button(page, "Rename SECRET").click()
+    page.get_by_label("Name of the chat").fill("Salaries")
+    page.keyboard.press("Escape")
+    expect(page.get_by_label("Name of the chat")).to_have_value("Salaries")
+    assert [each.split()[0] for each in page.evaluate("asked")] == ["Store", "Discard", "Discard", "Discard"]
+
+
+def test_a_new_chat_keeps_its_options_and_files_through_a_reload_and_a_suggestion(node: Node, page: Page):
+    httpx.post(f"{node.url}/api/copy", json={"source": "fake/tiny", "destination": "zebra"}, trust_env=False)
+    choice = page.get_by_role("combobox", name="Model")
+    choice.select_option("zebra")
+    page.get_by_label("Options").click()
+    page.get_by_label("System prompt").fill("RULE")
+    page.get_by_label("Max output tokens").fill("7")
+    page.reload()
+    expect(page.get_by_text("System prompt: RULE")).to_be_visible()
+    expect(choice).to_have_value("zebra")
+    page.locator("input[type=file]").first.set_input_files({"name": "a.txt", "mimeType": "text/plain", "buffer": b"1"})
+    page.get_by_role("button", name="Plan a week").click()
+    expect(field(page)).to_have_value("Plan a week of simple dinners for two people.")
+    say(node, page, "one", "A")
+    expect(page.get_by_role("article").first).to_contain_text("a.txt")
+    assert node.backend.requests[-1].max_new_tokens == 7

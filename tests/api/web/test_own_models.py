@@ -17,6 +17,7 @@ def test_an_own_model_from_creation_to_deletion(start_node: Callable[..., Any], 
         page.get_by_label("System prompt").fill(PROMPT)
         page.get_by_label("Temperature").fill("0")
         page.get_by_label("Thinking").select_option("off")
+        page.reload()  # the open form survives
         page.get_by_role("button", name="Save").click()
         page.get_by_role("button", name="Edit").click()
         expect(page.get_by_label("System prompt")).to_have_value(PROMPT)

@@ -189,6 +189,18 @@ def test_layers_of_a_model_are_shown_and_can_be_deleted(start_node: Callable[...
         expect(page.get_by_text("Copy to this node")).to_be_visible()
 
 
+def test_the_question_says_that_a_deletion_unloads(start_node: Callable[..., Any], open_page: Callable[..., Any]):
+    node = start_node()
+    previews = httpx.get(f"{node.url}/instance/previews?model_id=fake/tiny", trust_env=False).json()["previews"]
+    httpx.post(f"{node.url}/instance", json={"placement": previews[-1]["placement"]}, trust_env=False)
+    entry = ModelEntry(ModelId("fake/tiny"), "digest", GIB, (NODE_IDS[1],), "ready", {NODE_IDS[0]: 300 * MIB})
+    node.backend.models = lambda: (entry,)
+    with open_page(node, "#/models") as page:
+        page.evaluate("window.confirm = (question) => !(window.asked = question); 0")
+        page.get_by_role("button", name="Delete tiny").click()
+        assert "The model is unloaded on all nodes." in page.evaluate("asked")
+
+
 def test_a_deletion_shows_what_remains(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node = start_node()
     node.backend.models = lambda: (ModelEntry(ModelId("owner/far"), "digest", GIB, (NODE_IDS[1],), "", {}),)
