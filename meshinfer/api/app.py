@@ -41,7 +41,7 @@ from meshinfer.api.admin.wifi import WifiApi
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import drop_tracebacks
 from meshinfer.api.http.budget import RequestBudget
-from meshinfer.api.http.routing import Paths, error_response, not_found, options_response, wrong_method
+from meshinfer.api.http.routing import Paths, error_response, not_found, options_response, unsupported, wrong_method
 from meshinfer.api.http.server import MAX_HEADER_BYTES, PATIENCE_SECONDS, serve_connections
 from meshinfer.api.http.tls import ApiCertificate, https_only
 from meshinfer.api.inference import InferenceApi
@@ -279,6 +279,8 @@ async def _handle_error(request: Request, error: Exception) -> Response:
 
 async def _handle_http_exception(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
+    if lacking := unsupported(request):
+        return error_response(request.url.path, lacking)
     if error.status_code == HTTPStatus.NOT_FOUND:
         return error_response(request.url.path, not_found(request, error))
     if error.status_code == HTTPStatus.METHOD_NOT_ALLOWED:

@@ -53,7 +53,9 @@ class Attachments:
         if not any(documents_in(request.messages)):
             return request
         card, context = await self.backend.model_card(request.model_id), self.context
-        asked = DocumentRequest(self.client_key_id, card.vision is not None, context.stores_cache, context.account)
+        asked = DocumentRequest(
+            self.client_key_id, card.vision is not None, context.stores_cache, context.account, tenant=context.tenant
+        )
         asked = replace(asked, may_omit=_may_omit(request))
         return replace(request, messages=await self.readers.documents.expand(request.messages, asked, self.warnings))
 

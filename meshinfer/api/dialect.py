@@ -55,6 +55,10 @@ class Tools:
     """
 
     @property
+    def must_call(self) -> bool:
+        return self.required or self.only is not None
+
+    @property
     def usable(self) -> tuple[Mapping[str, Any], ...]:
         """The definitions of the functions that the completion may call."""
         names = self.allowed if self.only is None else (self.only,)
@@ -89,7 +93,7 @@ class GenerationInput:
     choices: int = 1
     """Number of independent completions for each prompt. Completions are ordered by prompt."""
     max_new_tokens: int | None = None
-    """Token limit of each completion. None allows the whole usable context, and 0 only checks the prompt."""
+    """Token limit of each completion. None allows the whole usable context, and 0 only fills the prefix cache."""
     stops: tuple[str, ...] = ()
     seed: int | None = None
     """The sampling seed, or None for a random seed."""
@@ -136,6 +140,7 @@ class GenerationInput:
     """Warnings for the client, one for each part of its request that is not passed to the model."""
     thinking_budget: int | None = None
     """Maximum number of reasoning tokens, after which the reasoning is forced to end. None means no limit."""
+    hides_reasoning: bool = False
     template: str = ""
     """A chat template in Ollama's Go syntax that overrides the model's own template."""
     shows_prompt: bool = False

@@ -26,6 +26,7 @@ class DocumentRequest:
     """The selected pages, slides or sheets, such as `1-5,8`. Empty for all."""
     may_omit: bool = False
     """Whether earlier documents may become placeholders if later ones use up the limits for a request."""
+    tenant: str = ""
 
 
 class Documents(Protocol):

@@ -37,7 +37,7 @@ from meshinfer.api.errors import ContextExceeded, meshinfer_error_in
 from meshinfer.api.http.budget import TOKEN_BYTES
 from meshinfer.api.images.parts import left_out
 from meshinfer.api.obstacles import BatchObstacles
-from meshinfer.api.parameters.structured_output import OutputCheck
+from meshinfer.api.parameters.structured_output import OutputCheck, beginning_of
 from meshinfer.api.parameters.thinking_budget import within_budget
 from meshinfer.api.preparation import Preparation, PreparedSessions, RequestContext, prompt_param
 from meshinfer.api.prompting.prompts import LaidOutImages, Prompt
@@ -277,10 +277,16 @@ class Generation:
         echo, session = prepared.echoes[index], prepared.requests[index]
         if self.request.echo and self.request.wants_logprobs:
             session = replace(session, scores_prompt=True)
-        if self.request.max_new_tokens == 0:
+        if (request := self.request).max_new_tokens == 0:
             scores: tuple[Generated, ...] = ()
-            if session.scores_prompt:
-                scores = (await self._prefill(session, self._counted_tokens(index, session), report)).prompt_scores
+            is_first = index % request.choices == 0
+            if session.scores_prompt or (
+                is_first and not (request.only_counted or request.shows_prompt or request.unload)
+            ):
+                session = replace(session, grammar="", is_open_ended=False)
+                token = await self._prefill(session, self._counted_tokens(index, session), report)
+                scores = token.prompt_scores
+                self._cached_tokens += token.cached_tokens * is_first
             await _send_echo(index, echo, scores, report)
             await report.send(Ended(index, "length", None))
         else:
@@ -289,7 +295,7 @@ class Generation:
     async def _prefill(
         self, session: GenerateRequest, counted_tokens: int, report: trio.MemorySendChannel[GenerationEvent]
     ) -> Generated:
-        """Prefill a prompt only to get log-probabilities. Returns the one token that the session has to generate."""
+        """Prefill a prompt for the cache or its log-probabilities. Returns the one token that the session has to generate."""
         token: Generated | None = None
         with self._metrics.session():
             async with self._generate(replace(session, max_new_tokens=1)) as events:
@@ -327,6 +333,7 @@ class Generation:
         report: trio.MemorySendChannel[GenerationEvent],
     ) -> None:
         tools = self.request.tools
+        begun = beginning_of(self.request, prepared.model, session.prompt_ids)
         answer = TextAnswer(
             prepared.model,
             prepared.stops,
@@ -338,9 +345,10 @@ class Generation:
             continues=bool(self.request.prompts) or self.request.continues_response or prepared.model.has_bare_template,
             streams_calls=self.request.streams_calls,
             has_grammar=bool(session.grammar),
+            begun_call=begun.call,
         )
         self._answers.append(answer)
-        check = OutputCheck(self.request, self.warnings.append, self.context.account)
+        check = OutputCheck(self.request, self.warnings.append, self.context.account, begun.text)
         started_at = loaded_at = trio.current_time()
         first_token_at: float | None = None
         token_times = list[float]()
@@ -386,6 +394,8 @@ class Generation:
                     if session.scores_prompt:
                         delta = replace(delta, tokens=(event,) if isinstance(event, Generated) else ())
                     delta, has_broken_call = until_broken_call(delta)
+                    if self.request.hides_reasoning:
+                        delta = replace(delta, reasoning="")
                     if prepared.next_turn:
                         prepared.next_turn.push(event, delta)
                     if delta:

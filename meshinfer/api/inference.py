@@ -46,7 +46,7 @@ from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.openai.responses.store import RESPONSES, StoredResponses
 from meshinfer.api.parameters.model_defaults import given_parameters
 from meshinfer.api.parameters.priority import priority_of
-from meshinfer.api.parameters.request_fields import allows_storing
+from meshinfer.api.parameters.request_fields import allows_storing, tenant_of
 from meshinfer.api.preparation import RequestContext
 from meshinfer.api.prompting.conversation_dates import ConversationDates
 from meshinfer.api.prompting.tokenize import TokenisingApi
@@ -165,6 +165,7 @@ class InferenceApi:
                 self._shared_context,
                 client=client_key(request),
                 stores_cache=stores_cache,
+                tenant=tenant_of(given),
                 own_settings=model.settings if model else self._shared_context.own_settings,
                 given=given_parameters(given),
                 priority=getattr(request.state, "priority", None) or priority_of(given, is_guest=bool(key_id)),

@@ -37,7 +37,7 @@ from meshinfer.models.sampling import NOT_WITH_TOOLS, recommended_sampling
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
-from meshinfer.prefix_cache.blocks import chat_salt
+from meshinfer.prefix_cache.blocks import chat_salt, tenant_salt
 from meshinfer.text.interface import TEMPLATE_TIME, TextSide
 from meshinfer.text.library import TextLibrary
 from meshinfer.text.tokens.encoding import PromptTooLong
@@ -69,6 +69,8 @@ class RequestContext:
     given: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The parameters that the client set explicitly, which override the model's defaults (`model_defaults`)."""
     priority: int = field(default=0, kw_only=True)
+    tenant: str = field(default="", kw_only=True)
+    """Separates the request from others of its key in every cache (`request_fields.tenant_of`)."""
     account: RequestAccount = field(default=NO_ACCOUNT, kw_only=True)
     # The following fields are shared by all requests of an agent.
     dates: ConversationDates = field(default_factory=ConversationDates)
@@ -184,6 +186,10 @@ class Preparation:
             withheld=withheld,
         )
 
+    @property
+    def _salt(self) -> str:
+        return tenant_salt(self.client_key_id, self.context.tenant)
+
     def template_warnings(self) -> list[str]:
         """Return warnings about request features that the model's Ollama TEMPLATE does not handle as expected.
 
@@ -217,10 +223,10 @@ class Preparation:
             return TokenisedInput(self.request, self.request, (Prompt((0,)),), error.tokens)
 
     def _tokenise(self) -> TokenisedInput:
-        request, dated, key_id = self.request, self._dated(), self.client_key_id
+        request, dated, salt = self.request, self._dated(), self._salt
         # If the client has omitted the previous turn's tools, restore them so that the prefix cache still hits. Do so
         # only if the prompt then leaves enough context for the response.
-        if tools := self.context.recent_prompts.withdrawn_tools(replace(request, messages=self.sent_messages), key_id):
+        if tools := self.context.recent_prompts.withdrawn_tools(replace(request, messages=self.sent_messages), salt):
             room = prompt_budget(self.usable_tokens, self.usable_tokens, request.max_new_tokens)
             with suppress(PromptTooLong):
                 (prompt,) = self._prompts(replace(dated, tools=tools))
@@ -235,7 +241,7 @@ class Preparation:
             return request
         # A batch may run on another laptop than its sender's, whose disk must not get digests of its rows.
         stores = context.stores_cache and not request.only_counted and context.priority != BATCH_PRIORITY
-        start = context.dates.start_of(self.sent_messages, self.client_key_id, stores=stores)
+        start = context.dates.start_of(self.sent_messages, self._salt, stores=stores)
         return replace(request, template_arguments={TEMPLATE_TIME: start.isoformat(), **request.template_arguments})
 
     def _prompts(self, turn: GenerationInput) -> tuple[Prompt, ...]:
@@ -250,7 +256,7 @@ class Preparation:
             budget = prompt_budget(context, window, request.max_new_tokens)
             truncation = Truncation(budget, window - 1, request.keeps_documents)
         most_tokens = MOST_COUNTED_TOKENS if request.only_counted else context - 1
-        salt = self.client_key_id if self.context.stores_cache else None
+        salt = self._salt if self.context.stores_cache else None
         vocab_size = self.card.vocab_size
 
         def render(it: GenerationInput) -> tuple[Prompt, ...]:
@@ -325,7 +331,7 @@ class Preparation:
             return []
         explain = partial(context.recent_prompts.explain, stores=context.stores_cache)
         explanation = await context.account.in_thread(
-            explain, request, first.token_ids, first.dropped_messages, self.client_key_id, abandon_on_cancel=True
+            explain, request, first.token_ids, first.dropped_messages, self._salt, abandon_on_cancel=True
         )
         if explanation:
             log.info("%s: %s", request.model_id, explanation)
@@ -387,7 +393,7 @@ class Preparation:
             guesses=request.exact_prompt is None or request.exact_prompt.guesses,
             client=self.context.client,
             priority=self.context.priority,
-            cache_salt=chat_salt(self.client_key_id, request.cache_id),
+            cache_salt=chat_salt(self._salt, request.cache_id),
             outline=prompt.outline,
             stores_cache=self.context.stores_cache,
             images=prompt.images,

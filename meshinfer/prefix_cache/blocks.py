@@ -19,8 +19,9 @@ A block's key is a link of a hash chain over the input, and its name is a hash o
 
 A name does not follow from its parent's name. Otherwise the few tokens of a short block could be guessed on their own.
 
-The salt is the id of a client's key. A chat that may have to leave the disks adds its own id (`chat_salt`). The names of
-its blocks then begin with one *tag*, by which every store finds them without the tokens.
+The salt is `KEY[|TENANT][/CHAT]`. It begins with the id of a client's key. A request's `cache_salt` adds a tenant, which
+shares nothing with the key's other users. A chat that may have to leave the disks adds its own id. The names of its blocks
+then begin with one *tag*, by which every store finds them without the tokens.
 
 Releases up to 0.9.0 stored *plain blocks*: unencrypted, and named by the links of another chain.
 """
@@ -53,19 +54,30 @@ TAG_BYTES = 8
 """Length of a chat's tag. The rest of a digest distinguishes the blocks of that one chat."""
 
 
-def chat_salt(key_id: str, cache_id: str) -> str:
-    """The salt of one chat of a client's key. Without a `cache_id`, it is the salt that the key's requests share."""
-    return f"{key_id}/{cache_id}" if cache_id else key_id
+def tenant_salt(key_id: str, tenant: str) -> str:
+    return f"{key_id}|{tenant}" if tenant else key_id
+
+
+def chat_salt(salt: str, cache_id: str) -> str:
+    """The salt of one chat of a key or a tenant. Without a `cache_id`, it is the salt that their requests share."""
+    return f"{salt}/{cache_id}" if cache_id else salt
+
+
+def without_chat(salt: str) -> str:
+    """The part of a salt within which sessions share the caches in memory."""
+    return salt.partition("/")[0]
 
 
 def key_id_of(salt: str) -> str:
     """The id of the client's key in a salt. Empty for the owner."""
-    return salt.partition("/")[0]
+    return without_chat(salt).partition("|")[0]
 
 
 def chat_tag(salt: str) -> bytes:
-    """The first bytes of the digests of all blocks with this salt. Empty unless the salt is a chat's."""
-    return hashlib.sha256(b"meshinfer chat tags\0" + salt.encode()).digest()[:TAG_BYTES] if "/" in salt else b""
+    """The first bytes of the digests of a chat's blocks, whatever their tenant. Empty unless the salt is a chat's."""
+    if not (cache_id := salt.partition("/")[2]):
+        return b""
+    return hashlib.sha256(b"meshinfer chat tags\0" + chat_salt(key_id_of(salt), cache_id).encode()).digest()[:TAG_BYTES]
 
 
 @dataclass(frozen=True, slots=True)

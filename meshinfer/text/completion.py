@@ -59,6 +59,7 @@ class TextAnswer:
         continues: bool = False,
         streams_calls: bool = False,
         has_grammar: bool = False,
+        begun_call: str = "",
     ) -> None:
         """Set up the parsing of one completion. For the tool options, see also `api.dialect.Tools`.
 
@@ -73,6 +74,7 @@ class TextAnswer:
             continues: the completion continues a text, so a leading space is preserved.
             streams_calls: return `call_deltas`. A call that proves malformed after its first delta is not repeated as text.
             has_grammar: a grammar constrains the output. If the prompt closes the reasoning, its markers count as text.
+            begun_call: the beginning of a tool call with which the prompt ends. The call is returned whole.
         """
         self._model = model
         self._streams_calls = streams_calls
@@ -109,6 +111,10 @@ class TextAnswer:
         self.reasoning_tokens = 0
         self._holds_text = False
         """Whether the latest text is withheld because it may begin a tag or a tool call, or the model has stopped."""
+        cut = model.split_at_tokens(begun_call, model.call_format.start) if begun_call else ()
+        self._begun = [AnswerPiece("", each) if each in model.special_ids else AnswerPiece(each) for each in cut]
+        """The pieces of `begun_call`. They are never returned as text, because the client has them."""
+        self._early_parts = [part for piece in self._begun for part in self._parts.push(piece) if part.call_delta]
 
     @property
     def can_close_reasoning(self) -> bool:
@@ -153,7 +159,8 @@ class TextAnswer:
         return self._last_delta(self._classified(pieces), is_complete=is_complete)
 
     def _classified(self, pieces: Sequence[AnswerPiece]) -> list[AnswerPart]:
-        return [part for piece in pieces for part in self._parts.push(piece)]
+        early, self._early_parts = self._early_parts, []
+        return [*early, *(part for piece in pieces for part in self._parts.push(piece))]
 
     def _last_delta(self, parts: Sequence[AnswerPart], *, is_complete: bool) -> TextDelta:
         delta = self._delta([*parts, *self._parts.finish(is_complete=is_complete)])
@@ -182,6 +189,8 @@ class TextAnswer:
         return self._merge(TextDelta("", (), reasoning, tuple(calls), tuple(deltas)), text)
 
     def _visible_text(self, pieces: Sequence[AnswerPiece]) -> str:
+        if self._begun:
+            pieces = [piece for piece in pieces if not any(piece is each for each in self._begun)]
         for piece in pieces:
             self._characters += len(piece.text)
             self._waiting.extend((self._characters, token) for token in piece.tokens)

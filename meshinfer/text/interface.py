@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cached_property
@@ -233,6 +234,11 @@ class TextSide:
         """Whether the prompt ends with closed reasoning, as most do when thinking is off."""
         end, markers = self.prompt_text(prompt_ids[-2 * _MARKER_TOKENS :]), self.reasoning_markers
         return markers is not None and ends_after_reasoning(end, markers, self.structural_markers)
+
+    def split_at_tokens(self, text: str, *markers: str) -> list[str]:
+        """Split `text` around the names of special tokens and `markers`, which become parts of their own."""
+        names = sorted((each for each in (*self.special_ids, *markers) if each and each in text), key=len, reverse=True)
+        return [*filter(None, re.split(f"({'|'.join(map(re.escape, names))})", text))] if names else [text]
 
     def prompt_text(self, token_ids: Sequence[int]) -> str:
         """The text of a prompt, with the names of special tokens."""

@@ -46,6 +46,28 @@ async def test_calls_are_parsed(tmp_path: Path, stream: bool):
     assert len({call.id for call in message.tool_calls}) == 2
 
 
+@pytest.mark.parametrize("stream", [False, True])
+@pytest.mark.parametrize("cut", [12, 24, 48])
+async def test_a_begun_call_is_returned_whole(tmp_path: Path, stream: bool, cut: int):
+    messages = [*ASK["messages"], {"role": "assistant", "content": f"Let me see.\n{CALL[:cut]}", "prefix": True}]
+    async with _server(tmp_path, CALL[cut:]) as server:
+        choice = await _message(server, stream=stream, tools=TOOLS, messages=messages)
+    (call,) = choice.message.tool_calls
+    assert not choice.message.content
+    assert (call.function.name, json.loads(call.function.arguments)) == ("add", {"a": 1, "b": "é"})
+
+
+async def test_a_continued_response_is_checked_whole(tmp_path: Path):
+    schema = {"type": "array", "uniqueItems": True}
+    form = {"type": "json_schema", "json_schema": {"name": "a", "schema": schema, "strict": True}}
+    async with _server(tmp_path, " 2]") as server:
+        for begun, status, said in (("[1,", 200, " 2]"), ("[2,", 502, "violates"), ("Sure", 400, "goes wrong at")):
+            messages = [*ASK["messages"], {"role": "assistant", "content": begun, "prefix": True}]
+            body = {**ASK, "messages": messages, "response_format": form}
+            response = await server.http("POST", "/v1/chat/completions", json=body)
+            assert (response.status_code, said in response.text) == (status, True), response.text
+
+
 async def test_only_the_first_delta_of_a_call_has_its_name(tmp_path: Path):
     async with _server(tmp_path, CALL * 2) as server:
         chunks = await server.openai(

@@ -320,6 +320,9 @@ def test_three_protocols_get_structured_output_with_an_8_bit_cache(mesh: LocalMe
         post(mesh, "/api/chat", **asked, format=schema, options={"temperature": 0})["message"]["content"],
     ):
         assert json.loads(text) in ({"colour": "red"}, {"colour": "blue"})
+    begun = {"role": "assistant", "content": '{"colour": "bl', "prefix": True}
+    rest = chat(mesh, model, question(20), begun, max_tokens=200, response_format=named)["choices"][0]["message"]
+    assert json.loads(begun["content"] + rest["content"]) == {"colour": "blue"}
 
 
 def test_a_summary_without_calls_is_cached_and_a_miss_is_explained(mesh: LocalMesh, tmp_path: Path) -> None:
@@ -501,7 +504,7 @@ def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: Lo
     turns = (question(400), {"role": "assistant", "content": "Yes."}, question(5))
     split(mesh, model, kv_cache="f32", concurrency="2")
     uncached = chat(mesh, model, *turns, cache_prompt=False)
-    chat(mesh, model, turns[0])
+    assert post(mesh, "/v1/messages", model=model, messages=turns[:1], max_tokens=0)["content"] == []
     mesh.delete_all("alpha")
     end(mesh.agents["beta"].process)
     mesh.start("beta")
@@ -510,6 +513,7 @@ def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: Lo
     response = chat(mesh, model, *turns)
     assert response["usage"]["prompt_tokens_details"]["cached_tokens"] >= 384
     assert response["choices"] == uncached["choices"]
+    assert chat(mesh, model, *turns, cache_salt="other")["usage"]["prompt_tokens_details"]["cached_tokens"] == 0
     for agent in mesh.agents.values():
         assert plain_share(agent.home) == 0
 

@@ -18,7 +18,7 @@ from meshinfer.api.anthropic.tools import ToolChoice, callable_tools, hosted_too
 from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.http.validation import validated
-from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, unserved_warnings
+from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, roots_of, unserved_warnings
 from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
     CacheOptions,
@@ -33,6 +33,7 @@ from meshinfer.api.parameters.request_fields import (
     refuse_misspelt_inside,
 )
 from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
+from meshinfer.api.parameters.unread_fields import refuse_unread, unread_warnings
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
 
@@ -42,6 +43,7 @@ _REFUSED = (
     UnservedField("compaction", "nodes do not summarise conversations"),
     UnservedField("thread.previous_message_id", "nodes store no conversations, so a request needs all messages"),
     UnservedField("resumption.token", "nodes store no responses"),
+    UnservedField("server_timeout_minutes", "the setting `request_deadline_seconds` applies", unless=(60,)),
 )
 _REPORTED = (
     UnservedField("thread", "nodes store no conversations"),
@@ -49,6 +51,7 @@ _REPORTED = (
     UnservedField("context_management.edits.*.type", "nodes do not edit conversations", ("clear_thinking_20251015",)),
     UnservedField("context_management.edits.*.keep.type", "the chat template decides", only=("thinking_turns",)),
     UnservedField("output_config.task_budget", "only 'max_tokens' and 'thinking.budget_tokens' limit a response"),
+    UnservedField("diagnostics", "a warning explains a cache miss"),
     UnservedField("tools.*.allowed_callers.*", "the model calls every tool directly", unless=("direct",)),
     *(
         UnservedField(f"{block}.{path}", reason, unless=("downsize",))
@@ -140,7 +143,9 @@ def adapt_messages(body: Mapping[str, Any], facts: RequestFacts) -> tuple[Genera
         thoughts="none" if not parsed.thinks or parsed.thinking is None else parsed.thinking.display or "shown",
     )
     request = to_input(parsed)
-    return replace(request, warnings=(*unserved_warnings(body, _REPORTED), *request.warnings)), dialect
+    known = {*MessagesBody.model_fields, *roots_of(*_REFUSED, *_REPORTED)}
+    warnings = *unserved_warnings(body, _REPORTED), *unread_warnings(body, known), *request.warnings
+    return replace(request, warnings=warnings), dialect
 
 
 @described(body=MessagesBody, answer=TokenCount)
@@ -162,6 +167,7 @@ def parse_messages(body: Mapping[str, Any]) -> MessagesBody:
     given.pop("speed", None)  # ignore Anthropic's fast mode, which would be rejected as a misspelt `seed`
     refuse_unserved(given, _REFUSED)
     refuse_misspelt(given, MessagesBody.model_fields, foreign=_FOREIGN)
+    refuse_unread(given, MessagesBody.model_fields)
     refuse_misspelt_inside(given, thinking=_Thinking, output_config=_OutputConfig, tool_choice=ToolChoice)
     return validated(MessagesBody, given)
 

@@ -17,6 +17,7 @@ from meshinfer.api.http.validation import validated, what_is
 from meshinfer.api.images.parts import Content
 from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved
 from meshinfer.api.parameters.request_fields import refuse_misspelt, without_nulls
+from meshinfer.api.parameters.unread_fields import refuse_unread
 from meshinfer.text.interface import TextSide
 
 MAX_QUESTIONS, MAX_OPTIONS = 400, 255
@@ -124,6 +125,7 @@ def parsed_body[Model: BaseModel](model: type[Model], body: Mapping[str, Any]) -
     """Validate a request body. Raises BadParameter."""
     refuse_unserved(body, _UNSERVED)
     refuse_misspelt(body, model.model_fields)
+    refuse_unread(without_nulls(body), model.model_fields)
     return validated(model, without_nulls(body))
 
 

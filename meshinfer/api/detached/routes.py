@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import trio
 from pydantic import BaseModel, Field
@@ -56,6 +56,13 @@ class _ReadQuery(BaseModel):
     stream: bool = False
     starting_after: Annotated[int, Field(ge=-1, lt=2**31)] = -1
     """The number of the last event that the client has."""
+
+
+class _ItemsQuery(BaseModel):
+    after: str = ""
+    """The id of the last item of the previous page."""
+    limit: Annotated[int, Field(ge=1, le=100)] = 20
+    order: Literal["asc", "desc"] = "desc"
 
 
 class DetachedApi(Endpoints):
@@ -132,6 +139,25 @@ class DetachedApi(Endpoints):
         if not copy.header.unread_seconds:
             raise BadParameter("stream", "only a background response can be streamed again", do="leave 'stream' out")
         return await self._resumed(copy, query, account_of(request))
+
+    @route("GET", "/v1/responses/{response_id}/input_items", query=_ItemsQuery)
+    async def _input_items(self, request: Request) -> Response:
+        """One page of the conversation that a stored response answers, without its instructions."""
+        query, account = validated(_ItemsQuery, dict(request.query_params)), account_of(request)
+        copy = await self._responses.find(request.path_params["response_id"], client_key_id(request))
+
+        def page() -> dict[str, Any]:
+            items = [*self._responses.input_of(copy)][:: 1 if query.order == "asc" else -1]
+            ids = [item["id"] for item in items]
+            if query.after and query.after not in ids:
+                raise BadParameter("after", f"the response has no input item {query.after[:64]!r}")
+            start = ids.index(query.after) + 1 if query.after else 0
+            data, ends = items[start : start + query.limit], ids[start : start + query.limit] or [None]
+            more = start + query.limit < len(items)
+            return {"object": "list", "data": data, "first_id": ends[0], "last_id": ends[-1], "has_more": more}
+
+        await account.reserve(2 * copy.size_bytes)
+        return await json_made_in_thread(page, account=account)
 
     @route("POST", "/v1/responses/{response_id}/cancel", answer=OpenAiResponse)
     async def _cancel_response(self, request: Request) -> Response:

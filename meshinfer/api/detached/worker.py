@@ -31,6 +31,7 @@ from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.openai.responses.store import RESPONSES, result_values
 from meshinfer.api.parameters.model_defaults import given_parameters
 from meshinfer.api.parameters.priority import priority_of
+from meshinfer.api.parameters.request_fields import tenant_of
 from meshinfer.api.preparation import RequestContext
 from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.base.ids import ModelId
@@ -75,6 +76,7 @@ class DetachedWorker:
             self._context,
             client=order.client,
             stores_cache=facts.allows_copies,
+            tenant=tenant_of(body),
             own_settings=order.own_settings,
             given=given_parameters(body),
             priority=priority_of(body, is_guest=bool(facts.client_key_id)),

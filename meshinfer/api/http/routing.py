@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from difflib import get_close_matches
+from fnmatch import fnmatchcase
 from typing import Any
 
 from starlette.exceptions import HTTPException
@@ -106,6 +107,7 @@ def error_response(path: str, error: MeshinferError, status: int | None = None) 
 
 
 _OLLAMA_ONLY = {
+    **dict.fromkeys(("web_search", "web_fetch", "experimental"), ("does not use the internet", "")),
     "blobs": ("takes no uploads of files", "run `meshinfer create NAME -f Modelfile` on the laptop that has them"),
     **dict.fromkeys(
         ("push", "me", "signout", "user"),
@@ -120,24 +122,59 @@ _LACKING = {
     **dict.fromkeys(("assistants", "threads"), ("OpenAI's Assistants", "use /v1/responses")),
     "uploads": ("uploads in parts", "upload the whole file to /v1/files"),
     "vector_stores": ("vector stores", "attach the documents, or search them with /v1/embeddings"),
-    **dict.fromkeys(("audio", "realtime"), ("speech", "")),
-    **dict.fromkeys(("images", "videos"), ("generating images or videos", "")),
-    "moderations": ("moderation", "classify the text with /v1/decisions"),
+    "responses/compact": ("this form of compaction", "end the input of /v1/responses with a `compaction_trigger` item"),
+    "responses/input_tokens": ("this form of counting", "use /v1/messages/count_tokens or /tokenize"),
+    "chat/completions/*/messages": ("stored chat completions", "use /v1/responses"),
+    **dict.fromkeys(("audio", "realtime", "live"), ("speech", "")),
+    **dict.fromkeys(("images", "videos", "content_provenance_checks"), ("generating images or videos", "")),
+    **dict.fromkeys(("moderations", "safety"), ("moderation", "classify the text with /v1/decisions")),
     "fine_tuning": ("fine-tuning", ""),
     **dict.fromkeys(
-        ("agents", "containers", "environments", "evals", "sessions", "skills"), ("hosted agents and evaluations", "")
+        [
+            "agents",
+            "chatkit",
+            "containers",
+            "deployment_runs",
+            "deployments",
+            "dreams",
+            "environments",
+            "evals",
+            "memory_stores",
+            "sessions",
+            "skills",
+            "tunnels",
+            "vaults",
+        ],
+        ("hosted agents and evaluations", ""),
+    ),
+    **dict.fromkeys(
+        [
+            "compliance",
+            "organization",
+            "organizations",
+            "projects",
+            "user_profiles",
+            "webhook_endpoints",
+            "webhook_event_types",
+        ],
+        ("a provider's accounts", "`meshinfer keys` manages clients"),
     ),
 }
 """OpenAI's and Anthropic's routes under `/v1` that we lack: each one's feature, and an alternative for the client."""
 
 
-def not_found(request: Request, error: HTTPException) -> NotFound:
-    """The error for a path without a route."""
+def unsupported(request: Request) -> NotFound | None:
+    """The error for a route of one of our protocols that we lack. None for any other path."""
     if refusal := _OLLAMA_ONLY.get(request.url.path.removeprefix("/api/").partition("/")[0]):
         return NotFound(f"this is meshinfer, which {refusal[0]}", do=refusal[1])
     for path, (feature, do) in _LACKING.items():
-        if f"{request.url.path}/".startswith(f"/v1/{path}/"):
+        if fnmatchcase(f"{request.url.path}/", f"/v1/{path}/*"):
             return NotFound(f"this is meshinfer, which does not support {feature} (/v1/{path})", do=do)
+    return None
+
+
+def not_found(request: Request, error: HTTPException) -> NotFound:
+    """The error for an unknown path."""
     routes = [route for route in request.app.routes if isinstance(route, Route)]
     methods = {route.path_format: _methods([route])[0] for route in reversed(routes)}
     similar = get_close_matches(request.url.path[:128], methods, n=1, cutoff=0.8)

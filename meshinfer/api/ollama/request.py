@@ -50,6 +50,7 @@ from meshinfer.api.parameters.sampling_options import (
     supported_sampling,
     with_sampling,
 )
+from meshinfer.api.parameters.unread_fields import unread_warnings
 from meshinfer.api.prompting.prompts import plain_text
 from meshinfer.models.modelfile import UNUSED_PARAMETERS
 from meshinfer.text.interface import BY_TEMPLATE
@@ -143,6 +144,8 @@ class GenerateBody(OllamaBody):
     """A chat template in Go's template syntax that overrides the model's own template."""
     context: Annotated[list[Int], Field(max_length=MAX_CONTEXT_BYTES, fail_fast=True)] | None = None
 
+
+_FIELDS = {field.alias or name for each in (ChatBody, GenerateBody) for name, field in each.model_fields.items()}
 
 Task = Literal["answer", "load", "unload"]
 
@@ -254,11 +257,13 @@ def _unread(body: Mapping[str, Any], names: Sequence[str], reader: str) -> list[
 
 
 def _option_warnings(body: Mapping[str, Any]) -> list[str]:
-    """Return warnings for out-of-range values, and for obsolete samplers that Ollama ignores too."""
-    options = body.get("options")
-    given = without_nulls({**body, **(options if isinstance(options, Mapping) else {})})
+    """Return warnings for out-of-range values, and for obsolete samplers and unknown fields, which Ollama ignores too."""
+    options = inner if isinstance(inner := body.get("options"), Mapping) else {}
+    given = without_nulls({**body, **options})
+    known = {*Options.model_fields, *_OTHER_OPTIONS, *UNUSED_PARAMETERS}
+    unknown = *unread_warnings(body, {*known, *_FIELDS}), *unread_warnings(options, known, "options.")
     names = (name for name in ("mirostat", "tfs_z") if name in given and given[name] not in REFUSED_UNLESS[name])
-    return [*(left_out(f"options.{name}", UNUSED_PARAMETERS[name]) for name in names), *clamping_notes(given)]
+    return [*(left_out(f"options.{name}", UNUSED_PARAMETERS[name]) for name in names), *clamping_notes(given), *unknown]
 
 
 def _conversation_in(context: list[int]) -> list[dict[str, Any]]:

@@ -124,6 +124,7 @@ class _Reasoning(Tolerant):
 
     effort: Effort | None = None
     enabled: bool | None = None
+    exclude: bool | None = None
     max_tokens: TokenLimit | None = None
 
 
@@ -147,6 +148,8 @@ class ChatBody(OpenAiBody):
     thinking: _Thinking | None = None
     continue_final_message: bool = False
     """Continue the last message instead of starting a new one. Equivalent to `prefix` in that message."""
+    add_generation_prompt: bool = True
+    """May be false only if the last message is continued."""
     tools: Annotated[list[ToolDefinition], Field(max_length=MAX_TOOLS)] | None = None
     tool_choice: Any = None
     parallel_tool_calls: bool = True
@@ -168,6 +171,10 @@ class ChatBody(OpenAiBody):
     """Gives this chat its own prefix cache on disk, which DELETE /cache/{cache_id} deletes."""
 
     @property
+    def continues_last(self) -> bool:
+        return self.continue_final_message or self.messages[-1].prefix or self.messages[-1].partial
+
+    @property
     def uses_old_functions(self) -> bool:
         """Whether the client uses the legacy `functions` field, and so expects `function_call` in the response."""
         return bool(self.functions) and not self.tools
@@ -183,6 +190,9 @@ def parse_chat(body: Mapping[str, Any]) -> ChatBody:
     parsed = validated(ChatBody, with_parsed_messages(supported_fields(body), _parse_message))
     if parsed.top_logprobs is not None and not parsed.logprobs:
         raise BadParameter("top_logprobs", "'top_logprobs' without logprobs", expected="logprobs: true as well")
+    if not parsed.add_generation_prompt and not (parsed.continues_last and parsed.messages[-1].role == "assistant"):
+        what = "'add_generation_prompt' is false, but no assistant message is continued"
+        raise BadParameter("add_generation_prompt", what, do="leave it out, or send the prompt to /v1/completions")
     if parsed.background and (not parsed.stream or parsed.n > 1 or parsed.logprobs):
         expected = "a stream of one choice without logprobs"
         raise BadParameter("background", "'background' does not suit this request", expected=expected)
@@ -248,7 +258,8 @@ def to_ask(body: ChatBody) -> GenerationInput:
     return replace(
         common,
         messages=messages,
-        continues_last=body.continue_final_message or body.messages[-1].prefix or body.messages[-1].partial,
+        continues_last=body.continues_last,
+        hides_reasoning=common.hides_reasoning or bool(body.reasoning and body.reasoning.exclude),
         template_arguments=_template_arguments(body),
         max_new_tokens=positive_limit(body.token_limit),
         tools=_tools(body),

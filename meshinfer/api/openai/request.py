@@ -1,21 +1,21 @@
 """The fields that OpenAI's chat completions and legacy completions have in common, and their conversion. Pure.
 
-A field that cannot change the response is ignored. An unsupported field that would change the response is rejected,
-unless its value matches the default behaviour, such as `"modalities": ["text"]`. Null means absent.
+Unknown fields are rejected. `unread_fields` decides about those of other servers. Null means absent.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
 from meshinfer.api.dialect import AnswerFormat, GenerationInput
-from meshinfer.api.errors import BadParameter, UnsupportedParameter
+from meshinfer.api.errors import BadParameter
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.http.validation import what_is
+from meshinfer.api.parameters.field_rules import UnservedField, unserved_warnings
 from meshinfer.api.parameters.request_fields import (
     CacheOptions,
     Int,
@@ -27,53 +27,11 @@ from meshinfer.api.parameters.request_fields import (
     model_id_of,
     without_nulls,
 )
-from meshinfer.api.parameters.sampling_options import (
-    IGNORED_DETAILS,
-    REFUSED_UNLESS,
-    SYNONYMS,
-    SamplingOptions,
-    supported_sampling,
-    with_sampling,
-)
+from meshinfer.api.parameters.sampling_options import SYNONYMS, SamplingOptions, supported_sampling, with_sampling
+from meshinfer.api.parameters.unread_fields import IGNORED, NOT_SERVED, REPORTED, refuse_not_served, unread_warnings
 
 # Maximum value of `n`, as in OpenAI's API. Each choice is a separate session.
 MAX_CHOICES = 128
-
-
-# Fields that adapters accept and ignore, because they do not change a response's text. Some are OpenAI's fields for end users,
-# storage, caching, speed and price. The rest are extensions of other servers, which clients send here too.
-IGNORED = frozenset(
-    (
-        *("user", "metadata", "store", "safety_identifier", "service_tier", "prediction"),
-        *("prompt_cache_key", "prompt_cache_options"),
-        *("id_slot", "timings_per_token", "return_progress", "keep_alive", "request_id", "priority"),
-        *("guided_decoding_backend", "guided_whitespace_pattern"),
-        *("include_reasoning", "reasoning_format", "usage", "provider", "transforms", "route", "cache_control"),
-        *("chat_id", "session_id", "conversation_id", "cache_salt", "tool_stream", "parse_tool_calls"),
-        *("add_generation_prompt", "models", "backend_sampling", "n_keep", "n_discard"),
-        *IGNORED_DETAILS,
-    )
-)
-
-# Maps each unsupported field to the values that are accepted because they have no effect.
-NOT_SERVED: Mapping[str, tuple[Any, ...]] = {
-    "modalities": (["text"], []),
-    "audio": (),
-    "verbosity": ("medium",),
-    "web_search_options": (),
-    "moderation": (),
-    # Options of vLLM, llama.cpp and other servers. Some clients always send them, set to their disabled value.
-    **REFUSED_UNLESS,
-    "skip_special_tokens": (True,),
-    "spaces_between_special_tokens": (True,),
-    "include_stop_str_in_output": (False,),
-    "n_probs": (0,),
-    "t_max_predict_ms": (0, -1),
-    "lora": ([],),
-    "plugins": ([],),
-    "enable_search": (False,),
-    "safe_prompt": (False,),
-}
 
 # Other servers' names of supported fields.
 OTHER_NAMES: Mapping[str, str] = {
@@ -81,14 +39,6 @@ OTHER_NAMES: Mapping[str, str] = {
     "n_predict": "max_tokens",
     "max_new_tokens": "max_tokens",
     "stopping_strings": "stop",
-}
-
-_REASONS: Mapping[str, str] = {
-    "modalities": "only text output is supported",
-    "audio": "only text output is supported",
-    "verbosity": "no model has this setting",
-    "web_search_options": "web search is not available",
-    "moderation": "moderation is not available",
 }
 
 
@@ -103,10 +53,9 @@ def supported_fields(body: Mapping[str, Any]) -> dict[str, Any]:
         if other in given:
             value = given.pop(other)
             given.setdefault(name, value)
-    for name, harmless in NOT_SERVED.items():
-        if name in given and given[name] not in harmless:
-            why = _REASONS.get(name, "this server does not implement it")
-            raise UnsupportedParameter(name, f"'{name}' is not supported: {why}", do="leave it out")
+    refuse_not_served(given)
+    if isinstance(usage := given.pop("usage", None), Mapping) and usage.get("include") is True:  # OpenRouter's name
+        given.setdefault("stream_options", {"include_usage": True})
     if not given.get("stream"):
         given.pop("stream_options", None)
     if isinstance(given.get("stream_options"), Mapping):
@@ -191,15 +140,22 @@ def _by_choice(choices: list[str] | None) -> AnswerFormat | None:
 class _StreamOptions(Strict):
     include_usage: bool = False
     include_obfuscation: bool = False
-    """OpenAI's option for padding against traffic analysis. It is accepted and ignored."""
     continuous_usage_stats: bool = False
-    """vLLM's option for usage in every chunk. It is ignored: only the last chunk reports usage."""
+
+
+STREAM_OPTIONS = (
+    UnservedField("stream_options.include_obfuscation", "events are not padded"),
+    UnservedField("stream_options.continuous_usage_stats", "only the last chunk reports usage"),
+)
+"""Options that only cause a warning, because generated clients and load generators send them unasked."""
+NO_DESCRIPTION = "the model does not read the format, so describe it in the prompt"
+_REPORTED = (*STREAM_OPTIONS, UnservedField("response_format.json_schema.description", NO_DESCRIPTION))
 
 
 class OpenAiBody(GuidedFields, SamplingOptions, CacheOptions):
     """The supported fields that chat completions and legacy completions share."""
 
-    model_config = also_accepting(IGNORED, NOT_SERVED, OTHER_NAMES)
+    model_config = also_accepting({*IGNORED, "usage"}, NOT_SERVED, OTHER_NAMES)
 
     model: ModelName
     max_tokens: TokenLimit | None = None
@@ -210,11 +166,12 @@ class OpenAiBody(GuidedFields, SamplingOptions, CacheOptions):
     stream: bool = False
     stream_options: _StreamOptions | None = None
     return_token_ids: bool = False
-    """An unsupported vLLM option.
-
-    It causes a warning rather than an error, because load generators always send it. Without token ids, they take the
-    token counts from `usage`.
-    """
+    timings_per_token: bool = False
+    return_progress: bool = False
+    include_reasoning: bool = True
+    """False: the model reasons, but the response does not show it. Only a chat has reasoning."""
+    reasoning_format: Literal["auto", "deepseek", "parsed", "hidden"] = "auto"
+    """`hidden` acts as `include_reasoning: false`. The other values all put the reasoning into its own field."""
 
     @property
     def token_limit(self) -> int | None:
@@ -236,15 +193,18 @@ def to_common_input(body: OpenAiBody, *, top_logprobs: int | None) -> Generation
         UnknownModel: `model` is not a valid model name.
         BadParameter: a `logit_bias` key is not a token id, or `response_format` is malformed.
     """
+    reported = body.model_dump(include={*REPORTED, "stream_options"}) | {"response_format": body.response_format}
     request = GenerationInput(
         model_id=model_id_of(body.model),
         choices=body.n,
         stops=tuple(body.stop or ()),
         sampling={} if top_logprobs is None else {"top_logprobs": top_logprobs},
         answer_format=answer_format_of(body.response_format, "response_format") or body.guided_format,
-        warnings=("'return_token_ids' is not supported: 'usage' has the token counts",)
-        if body.return_token_ids
-        else (),
+        hides_reasoning=not body.include_reasoning or body.reasoning_format == "hidden",
+        warnings=(
+            *unread_warnings(reported, ("stream_options", "response_format")),
+            *unserved_warnings(reported, _REPORTED),
+        ),
     )
     return with_sampling(request, body)
 

@@ -33,6 +33,11 @@ class UnservedField:
                 yield ".".join(map(str, path))
 
 
+def roots_of(*fields: UnservedField) -> set[str]:
+    """The top-level names about which these rules decide."""
+    return {field.path.partition(".")[0] for field in fields}
+
+
 def refuse_unserved(body: Mapping[str, Any], fields: Iterable[UnservedField]) -> None:
     """Raise UnsupportedParameter for the first of `fields` that `body` sets to an unsupported value."""
     for field in fields:

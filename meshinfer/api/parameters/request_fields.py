@@ -15,7 +15,7 @@ from meshinfer.api.http.large_json import parse_in_steps
 from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.prompting.billing_line import with_ended_line
 from meshinfer.base.errors import BadInput, UnknownModel
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, digest_hex
 from meshinfer.base.long_text import encode_in_steps, join_in_steps
 from meshinfer.models.catalogue import parse_model_name
 
@@ -41,8 +41,10 @@ class Tolerant(BaseModel):
 
 
 class CacheOptions(BaseModel):
-    """The request fields with which a client can forbid storing its KV cache on disk. See `allows_storing`."""
+    """The request fields with which a client limits who can learn of its prompt. See `allows_storing` and `tenant_of`."""
 
+    cache_salt: str | None = None
+    """Separates the users of one key: only requests with the same salt share cached prompts."""
     prompt_cache_retention: Any = None
     """`in_memory`, or any other value than `24h`, keeps the KV cache off all disks, like `Cache-Control: no-store`."""
     cache_prompt: Any = None
@@ -58,7 +60,15 @@ def allows_storing(body: Mapping[str, Any], cache_control: Iterable[str]) -> boo
     directives = {directive.strip().lower() for header in cache_control for directive in header.split(",")}
     # An unknown value disables storing, in case it is a misspelt `in_memory`.
     is_retained = body.get("prompt_cache_retention") in (None, "24h")
-    return is_retained and body.get("cache_prompt") is not False and "no-store" not in directives
+    provider = body.get("provider")  # OpenRouter's forms of zero data retention
+    is_denied = isinstance(provider, Mapping) and (provider.get("zdr") or provider.get("data_collection") == "deny")
+    return is_retained and not is_denied and body.get("cache_prompt") is not False and "no-store" not in directives
+
+
+def tenant_of(body: Mapping[str, Any]) -> str:
+    """A digest of the body's `cache_salt`, which stays secret. Empty without one."""
+    salt = body.get("cache_salt")
+    return digest_hex(salt.encode(errors="surrogatepass"), length_bytes=12) if salt and isinstance(salt, str) else ""
 
 
 def _whole(number: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 from meshinfer.api.dialect import AnswerEnd, GenerationInput, Tools
 from meshinfer.api.errors import SchemaViolation
@@ -16,10 +17,43 @@ from meshinfer.api.http.budget import NO_ACCOUNT, RequestAccount
 from meshinfer.base.errors import BadInput
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.grammar.compiler import grammar_of
-from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.grammar.response import answer_grammar, continued_call_grammar, continued_text_grammar
 from meshinfer.text.grammar.validation import require_checkable, violation
-from meshinfer.text.interface import TextSide
+from meshinfer.text.interface import BY_TEMPLATE, TextSide
+from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.wire.records import MAX_GRAMMAR_CHARS
+
+
+@dataclass(frozen=True, slots=True)
+class Beginning:
+    """The part of a response that the client has written, without its reasoning."""
+
+    text: str = ""
+    call: str = ""
+    """The tool calls after `text`, from their first marker on."""
+
+
+def beginning_of(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int]) -> Beginning:
+    """The beginning of the response with which the prompt ends. Empty if no constraint or parser needs it."""
+    tools = request.tools
+    if not ((tools or request.answer_format) and request.continues_response) or model.begins_reasoning(prompt_ids):
+        return Beginning()
+    if not isinstance(text := request.messages[-1]["content"], str):
+        return Beginning()
+    if request.continues_last == BY_TEMPLATE and not model.prompt_text(prompt_ids[-64:]).rstrip().endswith(
+        text.rstrip()[-4:]
+    ):
+        return Beginning()  # the template has closed the message
+    if (markers := model.reasoning_markers) and text.lstrip().startswith(markers[0]) and markers[1] in text:
+        text = text.partition(markers[1])[2].lstrip()
+    form = model.call_format
+    if not (tools and tools.usable) or model.answers_in_channels or form == INKLING:
+        return Beginning(text)
+    if tools.must_call and text.lstrip().startswith(form.first_triggers):
+        return Beginning("", text.lstrip())
+    before, marker, after = (text, "", "") if form.is_first else text.partition(form.start)
+    is_quoted = before.strip() and request.answer_format and not tools.must_call
+    return Beginning(text) if is_quoted else Beginning(before, marker + after)
 
 
 def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int], *, is_chat: bool) -> str:
@@ -30,10 +64,11 @@ def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[
     `is_chat`: the prompt is a conversation, so the completion may have reasoning and calls.
 
     Raises:
-        BadInput: the format cannot be compiled, or is too large; or a strict schema is invalid.
+        BadInput: the format cannot be compiled, or is too large; a strict schema is invalid; or the beginning of the
+            response cannot match.
     """
     tools, asked = request.tools if is_chat else None, request.answer_format
-    must_call = tools is not None and (tools.required or tools.only is not None)
+    must_call = tools is not None and tools.must_call
     definitions = tools.usable if tools else ()
     # Use a grammar to exclude forbidden tools only if the model has a stop token, which a grammar needs. Otherwise a
     # forbidden call is returned as text or rejected by `OutputCheck`.
@@ -53,16 +88,21 @@ def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[
     # If `tool_choice` names a function, allow exactly one call, as clients expect.
     parallel = tools is not None and tools.parallel and tools.only is None
     thinks = (request.template_arguments or {}).get("enable_thinking") is not False
-    grammar = answer_grammar(
-        model,
-        prompt_ids,
-        text=text,
-        tools=definitions,
-        parallel_calls=parallel,
-        thinks=thinks,
-        continues=request.continues_response,
-        any_text=asked is None and not must_call,
-    )
+    if (begun := beginning_of(request, model, prompt_ids)).call:
+        grammar = continued_call_grammar(model, definitions, begun.call, parallel=parallel)
+    elif text and begun.text:
+        grammar = continued_text_grammar(model, text, begun.text)
+    else:
+        grammar = answer_grammar(
+            model,
+            prompt_ids,
+            text=text,
+            tools=definitions,
+            parallel_calls=parallel,
+            thinks=thinks,
+            continues=request.continues_response,
+            any_text=asked is None and not must_call,
+        )
     if len(grammar) > MAX_GRAMMAR_CHARS:
         raise BadInput(
             f"the schemas of the tools and the response have {len(grammar)} characters",
@@ -76,14 +116,19 @@ class OutputCheck:
     """Checks one completion against its schemas. A violation raises SchemaViolation under `strict`, and else warns."""
 
     def __init__(
-        self, request: GenerationInput, warn: Callable[[str], None], account: RequestAccount = NO_ACCOUNT
+        self,
+        request: GenerationInput,
+        warn: Callable[[str], None],
+        account: RequestAccount = NO_ACCOUNT,
+        begun: str = "",
     ) -> None:
+        """`begun` is the visible text that the completion continues."""
         asked, tools = request.answer_format, request.tools or Tools(())
         self._format = asked if asked and asked.kind == "json_schema" else None
         self._functions = {tool["function"]["name"]: tool["function"] for tool in tools.usable}
         self._forbidden = {tool["function"]["name"] for tool in tools.definitions} - self._functions.keys()
         self._warn, self._account = warn, account
-        self._text: list[str] = []
+        self._text = [begun]
 
     async def push(self, delta: TextDelta) -> None:
         """Validate the tool calls in `delta`.

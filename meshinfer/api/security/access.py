@@ -84,6 +84,7 @@ ACCESS: Mapping[str, ApiRole] = {
     "POST /v1/responses": ApiRole.GUEST,
     "DELETE /v1/responses/{response_id}": ApiRole.GUEST,
     "GET /v1/responses/{response_id}": ApiRole.GUEST,
+    "GET /v1/responses/{response_id}/input_items": ApiRole.GUEST,
     "POST /v1/responses/{response_id}/cancel": ApiRole.GUEST,
     "POST /v1/systemone": ApiRole.GUEST,
     "POST /v2/rerank": ApiRole.GUEST,

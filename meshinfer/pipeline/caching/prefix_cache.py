@@ -49,7 +49,7 @@ from meshinfer.engine.interface import SequenceCache, Snapshot
 from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.replay_log import ReplayLog
 from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS
-from meshinfer.prefix_cache.blocks import key_id_of
+from meshinfer.prefix_cache.blocks import without_chat
 from meshinfer.wire.images import PromptImage
 from meshinfer.wire.steps import SessionStart
 
@@ -248,8 +248,8 @@ class SessionTable[Cache: SequenceCache]:
         return tuple(self._kept)
 
     def entries_with(self, salt: str) -> list[KeptCaches[Cache]]:
-        """The prefix cache entries that a session with this cache salt may reuse: those of its key's chats."""
-        return [kept for kept in self._kept if key_id_of(kept.salt) == key_id_of(salt)]
+        """The prefix cache entries that a session with this cache salt may reuse: those of its other chats too."""
+        return [kept for kept in self._kept if without_chat(kept.salt) == without_chat(salt)]
 
     @property
     def size_bytes(self) -> int:

@@ -23,7 +23,7 @@ from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_positions import span_of
-from meshinfer.prefix_cache.blocks import key_id_of
+from meshinfer.prefix_cache.blocks import key_id_of, without_chat
 from meshinfer.wire.images import Image, PromptImage
 from meshinfer.wire.records import AskLayout, ImageFile, ImageWanted, LayoutReply, SessionFailed
 
@@ -208,10 +208,10 @@ class ImageEncoding:
 def _shares_features(session: ScheduledSession) -> bool:
     """Whether the session may share image features with other sessions.
 
-    A session of a client's key may not: features are unsalted, so a hit would reveal that another client has sent the
+    A key's or a tenant's may not: features are unsalted, so a hit would reveal that another client has sent the
     same image.
     """
-    return session.record.shares_caches and not key_id_of(session.record.cache_salt)
+    return session.record.shares_caches and not without_chat(session.record.cache_salt)
 
 
 def _ahead(reader: _SessionImages, position: int) -> list[PromptImage]:

@@ -45,6 +45,11 @@ MAX_LEXER_STATES = 50_000
 
 At the limit, the response so far is replayed in a new matcher.
 """
+REPLAYED_TOKENS = 128
+"""When a response is replayed into a matcher, a token mask is computed once per this many tokens.
+
+Only computing a mask resets llguidance's per-step compute budget.
+"""
 _CACHED_SOURCES = {4096: 4096, MAX_SOURCE_CHARS: 128}
 """The tiers of `cached_by_source`: maximum source length → number of LRU entries.
 
@@ -151,11 +156,27 @@ def _json_grammar(schema: Mapping[str, Any]) -> str:
     return json.dumps({"grammars": [{"json_schema": {**schema, "x-guidance": JSON_OPTIONS}}]})
 
 
-def _matcher(grammar: str) -> LLMatcher:
+def _matcher(grammar: str, replayed_bytes: int = 0) -> LLMatcher:
     from llguidance import LLMatcher, LLTokenizer  # noqa: PLC0415 - see above
 
     # A byte tokenizer suffices: a text's validity does not depend on how a model splits it into tokens.
-    return with_deep_stack(lambda: LLMatcher(LLTokenizer("byte", slices=[]), grammar, limits=limits(), log_level=0))
+    vocabulary = LLTokenizer("byte", slices=[])
+    return with_deep_stack(lambda: LLMatcher(vocabulary, grammar, limits=limits(replayed_bytes), log_level=0))
+
+
+def unmatched_rest(grammar: str, text: str) -> str:
+    """The rest of `text` from the first character that `grammar` does not allow. Call this in a thread."""
+    data = text.encode()
+    matcher = _matcher(grammar, len(data))
+
+    def rest() -> str:
+        for start in range(0, len(data), REPLAYED_TOKENS):
+            matcher.compute_bitmask()
+            if (count := matcher.try_consume_tokens(part := [*data[start : start + REPLAYED_TOKENS]])) < len(part):
+                return data[start + count :].decode(errors="replace")
+        return ""
+
+    return with_deep_stack(rest)
 
 
 def _as_lark(source: str) -> str:

@@ -9,10 +9,13 @@ not hold the GIL meanwhile.
 
 from __future__ import annotations
 
+import json
 import logging
 import threading
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
@@ -22,7 +25,8 @@ from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.system.processes import (
     MessageSocket,
 )
-from meshinfer.text.grammar.compiler import limits, with_deep_stack
+from meshinfer.text.grammar.compiler import REPLAYED_TOKENS, limits, with_deep_stack
+from meshinfer.text.grammar.response import BEGUN
 from meshinfer.text.model import TextModel
 from meshinfer.wire.grammar_process import GRAMMAR_ANSWERS, GRAMMAR_ORDERS, Advance, Allowed, Follow, Forget, Unfit
 from meshinfer.wire.records import MAX_RECORD_BYTES
@@ -33,11 +37,6 @@ IDLE_SECONDS = 3 * 3600.0
 """The grammar process exits after this much idle time, which frees 100 MB or more.
 
 The next request with a grammar restarts it, and is delayed by 1 to 2 s.
-"""
-_REPLAYED_TOKENS = 128
-"""When a response is replayed into a matcher, a token mask is computed once per this many tokens.
-
-Only computing a mask resets llguidance's per-step compute budget.
 """
 _CACHED_GRAMMARS = 4
 """The number of compiled grammars to cache, because clients send the same grammar with each request.
@@ -79,6 +78,16 @@ def vocabulary_of(model: TextModel, size: int) -> LLTokenizer:
     return vocabulary.greedy
 
 
+def split_beginning(order: Follow, vocabulary: LLTokenizer) -> tuple[Follow, list[int]]:
+    """The order with a grammar that llguidance reads, and the tokens of the response that are part of the prompt."""
+    if not order.grammar.startswith(f'{{"{BEGUN}"'):
+        return order, []
+    grammar = json.loads(order.grammar)
+    parts = ([part] if isinstance(part, int) else vocabulary.greedy_tokenize(part) for part in grammar.pop(BEGUN))
+    token_ids = [token_id for part in parts for token_id in part]
+    return replace(order, grammar=json.dumps(grammar, ensure_ascii=False)), token_ids
+
+
 class GrammarFollower:
     """Tracks the grammar state of each completion, and replies to the runner with token masks.
 
@@ -118,8 +127,9 @@ class GrammarFollower:
         if order.number not in self._answers:
             return
         try:
+            order, begun = split_beginning(order, self._vocabulary)
             answer = with_deep_stack(
-                lambda: _GrammarState(self._compiled(order.grammar).deep_copy(), self._vocabulary, order)
+                lambda: _GrammarState(self._compiled(order.grammar).deep_copy(), self._vocabulary, order, begun)
             )
             state = answer.state()
         except Exception as error:  # noqa: BLE001 - report every error, or the request's origin would wait forever
@@ -140,9 +150,9 @@ class GrammarFollower:
 class _GrammarState:
     """One completion and its state in the grammar."""
 
-    def __init__(self, matcher: LLMatcher, vocabulary: LLTokenizer, order: Follow) -> None:
+    def __init__(self, matcher: LLMatcher, vocabulary: LLTokenizer, order: Follow, begun: Sequence[int] = ()) -> None:
         self._number, self._grammar = order.number, order.grammar
-        self._token_ids = list(order.emitted_ids)
+        self._token_ids, self._begun = [*begun, *order.emitted_ids], len(begun)
         self._stop_token_ids = order.stop_token_ids
         self._matcher, self._vocabulary, self._end = matcher, vocabulary, vocabulary.eos_token
         self._replay()
@@ -159,9 +169,9 @@ class _GrammarState:
         self._replay()
 
     def _replay(self) -> None:
-        for start in range(0, len(self._token_ids), _REPLAYED_TOKENS):
+        for start in range(0, len(self._token_ids), REPLAYED_TOKENS):
             self._matcher.compute_bitmask()
-            self._matcher.consume_tokens(self._token_ids[start : start + _REPLAYED_TOKENS])
+            self._matcher.consume_tokens(self._token_ids[start : start + REPLAYED_TOKENS])
 
     def state(self) -> Allowed | Unfit:
         bits = bytearray(self._matcher.compute_bitmask())
@@ -178,7 +188,7 @@ class _GrammarState:
                     bits[token_id // 8] |= 1 << token_id % 8
         if not any(bits):
             return Unfit(self._number, "no token of the model can continue the response in this grammar")
-        return Allowed(self._number, len(self._token_ids), bytes(bits))
+        return Allowed(self._number, len(self._token_ids) - self._begun, bytes(bits))
 
 
 def follow_grammars(connection: MessageSocket, directory: Path, vocabulary_size: int) -> None:

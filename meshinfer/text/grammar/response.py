@@ -5,20 +5,31 @@
 Reasoning is free text. If the prompt has closed the reasoning, the grammar forbids more, because a model often starts
 to think again when its preferred token is masked. The special tokens that end a completion are not part of the grammar:
 the last stage allows them wherever the grammar is satisfied.
+
+If the prompt ends with the beginning of the format or of a call, the grammar has that beginning under the key `BEGUN`. The
+last stage reads it before the first token.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from meshinfer.text.grammar.compiler import ANYTHING, Lark
+from meshinfer.base.errors import BadInput
+from meshinfer.text.grammar.compiler import ANYTHING, Lark, unmatched_rest
 from meshinfer.text.interface import TextSide
 from meshinfer.text.parsing.inkling import END, ROLE, TEXT, THINKING
+from meshinfer.text.tokens.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.formats import FUNCTION_TAG, INKLING, PYTHON_TAG, CallFormat
 from meshinfer.text.tool_calls.grammar import call_rules
+
+BEGUN = "begun"
+"""The first key of a continued response's grammar. Its value lists texts and the ids of special tokens."""
+
+_STRING_OR_SPACE = re.compile(r'("(?:[^"\\]++|\\.?)*+"?)|[ \t\r\n]+', re.DOTALL)
 
 _CHANNEL = "<|channel|>"
 """The token that precedes a message's channel name in the output of gpt-oss.
@@ -79,7 +90,9 @@ def answer_grammar(
         choices.append(_text_message(model, lark, "@text", allows_space="json_schema" in visible and not has_space))
     elif any_text:
         rules += _prose_rules(model, may_call=bool(tools))
-        choices.append(_text_message(model, lark, "prose", allows_space=False))
+        is_in_message = continues and (model.answers_in_channels or model.call_format == INKLING)
+        end = lark.literal(END) if model.call_format == INKLING else ""
+        choices.append(f"prose {end}" if is_in_message else _text_message(model, lark, "prose", allows_space=False))
     names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
     if tools:
         form = _in_messages(model.call_format) if names_recipients else model.call_format
@@ -102,6 +115,48 @@ def answer_grammar(
     if text:
         grammars.append({**visible, "name": "text"})
     return json.dumps({"grammars": grammars}, ensure_ascii=False)
+
+
+def continued_text_grammar(model: TextSide, text: str, begun: str) -> str:
+    """A grammar for the rest of a visible text that matches the grammar `text`, and begins with `begun`.
+
+    Raises:
+        BadInput: no such text begins that way.
+    """
+    visible, lark, begun = json.loads(text)["grammars"][0], Lark(model.special_ids), without_lone_surrogates(begun)
+    if "json_schema" in visible:
+        # The grammar limits the whitespace that a model writes, but a client's own may be of any form.
+        begun = _STRING_OR_SPACE.sub(lambda found: found[1] or " ", begun).lstrip()
+        begun = begun[:-1] if unmatched_rest(text, begun) == " " else begun  # nothing may follow a whole value
+    _require_match(text, begun, "the requested format")
+    after = (
+        end for sign, (_, ends) in _AROUND_TEXT.items() if sign in model.structural_markers for end in ends.split()
+    )
+    end = lark.literal(END) if model.call_format == INKLING else " ".join(f"({lark.literal(each)})?" for each in after)
+    grammars = [{"name": "answer", "lark_grammar": f"start: @text {end}"}, {**visible, "name": "text"}]
+    return json.dumps({BEGUN: [begun], "grammars": grammars}, ensure_ascii=False)
+
+
+def continued_call_grammar(model: TextSide, tools: Sequence[Mapping[str, Any]], begun: str, *, parallel: bool) -> str:
+    """A grammar for the rest of calls of `tools` that begin with `begun`. Raises BadInput if none does."""
+
+    def grammars(special_ids: Mapping[str, int]) -> list[dict[str, str]]:
+        rules = call_rules(model.call_format, tools, Lark(special_ids), parallel=parallel)
+        return [{"name": "answer", "lark_grammar": "\n".join(["start: calls", *rules])}]
+
+    begun = without_lone_surrogates(begun)
+    _require_match(json.dumps({"grammars": grammars({})}, ensure_ascii=False), begun, "a call of an allowed tool")
+    parts = [model.special_ids.get(part, part) for part in model.split_at_tokens(begun)]
+    return json.dumps({BEGUN: parts, "grammars": grammars(model.special_ids)}, ensure_ascii=False)
+
+
+def _require_match(grammar: str, begun: str, subject: str) -> None:
+    if rest := unmatched_rest(grammar, begun):
+        raise BadInput(
+            f"the final assistant message cannot begin {subject}: it goes wrong at {rest[:40]!r}",
+            expected="the beginning of a matching response, with properties in the schema's order",
+            do="correct or remove that message",
+        )
 
 
 def _prose_rules(model: TextSide, *, may_call: bool) -> list[str]:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
+import anthropic
+import httpx
 import openai
 import pytest
 
@@ -44,6 +47,22 @@ async def test_unknown_path_names_the_base_url_and_the_routes(tmp_path: Path):
         for part in (f"{server.url}/v1.", "POST /v1/chat/completions", f"{server.url}/docs"):
             assert part in error["message"]
         assert len(error["message"]) < 300
+
+
+def _official_paths() -> set[str]:
+    """The paths under `/v1` in the official clients. Of a resource that we lack, only its root."""
+    sources = (file for each in (openai, anthropic) for file in Path(each.__path__[0], "resources").rglob("*.py"))
+    found = (path for file in sources for path in re.findall(r'"(/[a-z][^" ?]*)', file.read_text(encoding="utf-8")))
+    paths = {"/".join(re.sub(r"{.*?}", "a", path.removeprefix("/v1")).split("/")[:5]) for path in found}
+    ours = "responses", "chat", "files", "batches", "models", "messages"
+    return {path if path.split("/")[1] in ours else "/" + path.split("/")[1] for path in paths}
+
+
+async def test_no_route_of_the_official_clients_blames_the_base_url(tmp_path: Path):
+    paths = _official_paths()
+    async with running(tmp_path) as server, httpx.AsyncClient(base_url=server.url) as client:
+        assert [path for path in paths if "base URL" in (await client.put(f"/v1{path}")).text] == []
+        assert "does not support" in (await client.post("/v1/responses/compact")).text
 
 
 async def test_methods_of_a_path(tmp_path: Path):

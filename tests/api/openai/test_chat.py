@@ -12,7 +12,7 @@ from openai.types.chat import completion_create_params
 from meshinfer.api.dialect import AnswerFormat, Choice, Ended, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.chat import ChatBody, ChatDialect, parse_chat, to_ask
-from meshinfer.api.openai.request import IGNORED, NOT_SERVED
+from meshinfer.api.parameters.unread_fields import IGNORED, NOT_SERVED
 from meshinfer.base.errors import NoRoom, UnknownModel
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.model import TextModel

@@ -11,7 +11,7 @@ from openai.types import completion_create_params
 from meshinfer.api.dialect import Choice, Ended, TextPiece, Usage
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.openai.completions import CompletionBody, CompletionDialect, parse_completion
-from meshinfer.api.openai.request import IGNORED, NOT_SERVED
+from meshinfer.api.parameters.unread_fields import IGNORED, NOT_SERVED
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.model import TextModel
 from meshinfer.wire.requests import Generated

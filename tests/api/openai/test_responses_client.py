@@ -43,6 +43,13 @@ async def test_response_is_continued_retrieved_and_deleted(tmp_path: Path):
         assert second.usage.input_tokens > first.usage.total_tokens
         found = await server.openai(lambda client: client.responses.retrieve(second.id))
         assert found.output_text == second.output_text
+        items = await server.openai(lambda client: [*client.responses.input_items.list(second.id, limit=2)])
+        assert [(each.role, each.content[0].text) for each in items] == [
+            ("user", "hello"),
+            ("assistant", first.output_text),
+            ("user", "hello"),
+        ]
+        assert items[1].id == first.output[0].id
         await server.openai(lambda client: client.responses.delete(second.id))
         with pytest.raises(openai.NotFoundError):
             await server.openai(lambda client: client.responses.retrieve(second.id))

@@ -17,8 +17,10 @@ from typing_extensions import is_typeddict
 from meshinfer.api.anthropic.request import parse_messages, to_input
 from meshinfer.api.ollama.request import ChatBody, GenerateBody, Options
 from meshinfer.api.parameters.sampling_options import REFUSED_UNLESS
+from meshinfer.api.parameters.unread_fields import IGNORED
 from meshinfer.models.modelfile import UNUSED_PARAMETERS
-from tests.api.api_server import ASK, running
+from tests.api.api_server import ASK, MODEL, running
+from tests.tools.backend import FakeBackend, Script
 
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
 SERVED_TYPES = """text image_url function custom namespace message function_call function_call_output custom_tool_call
@@ -42,22 +44,25 @@ APPLIED = {
         budget_tokens display disable_parallel_tool_use""",
 }
 NAMED = {
-    CHAT: "audio modalities moderation verbosity web_search_options custom",
+    CHAT: "audio modalities moderation verbosity web_search_options custom include_obfuscation json_schema.description",
     RESPONSES: """background_options context_management conversation include moderation prompt top_logprobs
-        file_id reasoning.context reasoning.experimental reasoning.mode verbosity allowed_callers server_label""",
+        file_id reasoning.context reasoning.experimental reasoning.mode verbosity allowed_callers server_label
+        stream_options comparison_response_id format.description""",
     MESSAGES: """compaction container context_management mcp_servers resumption thread citations transformations file_id
-        allowed_callers task_budget""",
+        allowed_callers task_budget diagnostics server_timeout_minutes""",
 }
 HARMLESS = {
-    CHAT: """metadata prediction prompt_cache_key prompt_cache_options safety_identifier store user
-        prompt_cache_breakpoint include_obfuscation json_schema.name json_schema.description""",
-    RESPONSES: """access_programs image max_tool_calls prompt_cache_key safety_identifier storage_routing
-        stream_options user phase prompt_cache_breakpoint status id annotations logprobs async caller encrypted_content
-        comparison_response_id prompt_cache_options.mode ttl defer_loading output_schema format.name format.description""",
-    MESSAGES: """billing_policy cache_control diagnostics fallback_credit_token fallbacks inference_geo metadata
-        server_timeout_minutes service_tier speed betas user_profile_id workspace_id media_type caller toolset_name
-        status server_name eager_input_streaming block_binding""",
+    "every prefix is cached, and for longer": "prompt_cache_breakpoint prompt_cache_options.mode ttl cache_control",
+    "it names a schema, which the model does not read": "json_schema.name format.name",
+    "it describes an earlier response to the client": "status id annotations logprobs caller",
+    "chat templates have no place for it": "phase output_schema toolset_name server_name",
+    "only its issuer can read it, and the reasoning's text is used": "encrypted_content block_binding",
+    "the client runs the tool, whenever it likes": "async",
+    "the tool is listed, so the model needs no search": "defer_loading",
+    "the type is found from the data": "media_type",
+    "arguments are always streamed": "eager_input_streaming",
 }
+"""Why the ignored fields of nested objects are harmless. The product's `IGNORED` has the top-level ones."""
 
 
 def _unlisted(route: str, kind: Any, parent: str, seen: set[Any]) -> Iterator[str]:
@@ -71,9 +76,12 @@ def _unlisted(route: str, kind: Any, parent: str, seen: set[Any]) -> Iterator[st
     if is_served or parent not in ("tools", "definition", "input", "output", "content"):
         for name, inner in fields.items():
             names = {name, f"{parent}.{name}"}
-            if names.isdisjoint(f"{NAMED[route]} {HARMLESS[route]}".split()):
-                is_applied = names.intersection(APPLIED[route].split())
-                yield from _unlisted(route, inner, name, seen) if is_applied else [f"{parent}.{name}"]
+            if not names.isdisjoint(" ".join((NAMED[route], *HARMLESS.values())).split()):
+                continue
+            if names.intersection(APPLIED[route].split()):
+                yield from _unlisted(route, inner, name, seen)
+            elif parent or not IGNORED.get(name):
+                yield f"{parent}.{name}"
 
 
 @pytest.mark.parametrize(
@@ -85,6 +93,7 @@ def _unlisted(route: str, kind: Any, parent: str, seen: set[Any]) -> Iterator[st
     ],
 )
 def test_a_new_field_of_a_client_needs_a_decision(route: str, kind: Any):
+    assert all(len(reason.split()) > 2 for reason in IGNORED.values())
     assert not [*_unlisted(route, kind, "", set())]
 
 
@@ -116,10 +125,33 @@ async def test_a_field_without_its_effect_is_named(tmp_path: Path):
             (RESPONSES, {"include": ["message.output_text.logprobs"]}, 200, "include.0"),
             (RESPONSES, {"include": ["reasoning.encrypted_content"]}, 200, ""),
             ("/api/generate", {"prompt": "a cat", "width": 512}, 400, "width"),
+            (CHAT, {"add_generation_prompt": False}, 400, "add_generation_prompt"),
+            (CHAT, {"reasoning_format": "raw"}, 400, "reasoning_format"),
+            (CHAT, {"guided_whitespace_pattern": " "}, 400, "guided_whitespace_pattern"),
+            (CHAT, {"timings_per_token": True, "return_progress": False}, 200, "timings_per_token"),
+            (CHAT, {"return_progress": False, "parse_tool_calls": True, "user": "a"}, 200, ""),
+            (CHAT, {"cache_salt": 5}, 400, "cache_salt"),
+            (MESSAGES, {"guided_regex": "a+"}, 400, "guided_regex"),
+            (MESSAGES, {"novelty": True, "metadata": {"user_id": "a"}}, 200, "novelty"),
+            (RESPONSES, {"skip_special_tokens": False}, 400, "skip_special_tokens"),
+            (RESPONSES, {"novelty": False}, 200, "novelty"),
+            (RESPONSES, {"prompt_cache_key": "a", "client_metadata": {"a": "b"}, "service_tier": "auto"}, 200, ""),
+            ("/api/chat", {"stream": False, "options": {"novelty": 1, "num_gpu": 1}}, 200, "options.novelty"),
         ):
-            response = await server.http("POST", route, json={**ASK, "input": "hello", **fields})
+            asked = {"model": MODEL, "input": "hello"} if route == RESPONSES else ASK
+            response = await server.http("POST", route, json={**asked, **fields})
             said = response.headers.get("x-meshinfer-warning", "") if status == 200 else response.text
             assert (response.status_code, bool(said), name in said) == (status, bool(name), True), fields
+
+
+async def test_hidden_reasoning_is_not_sent(tmp_path: Path):
+    backend = FakeBackend(tmp_path, script=Script(answer="<think>\nA secret.\n</think>\n\nYes."))
+    hiding = {"include_reasoning": False}, {"reasoning": {"exclude": True}}
+    async with running(tmp_path, backend=backend) as server:
+        for route, asked in ((CHAT, ASK), (RESPONSES, {"model": MODEL, "input": "hello"})):
+            for fields in ({}, *hiding):
+                text = (await server.http("POST", route, json={**asked, **fields})).text
+                assert ("Yes." in text, "secret" in text) == (True, not fields), (route, fields)
 
 
 def test_examples_of_tools_and_a_later_effort_reach_the_template():

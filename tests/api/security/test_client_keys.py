@@ -25,6 +25,7 @@ from meshinfer.api.in_flight import InFlight
 from meshinfer.api.preparation import RequestContext
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.polling import wait_until
+from meshinfer.prefix_cache.blocks import chat_salt, chat_tag, key_id_of, without_chat
 from meshinfer.wire.records import BATCH_PRIORITY
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.tools.backend import NODE_IDS, Script
@@ -44,6 +45,7 @@ FOR_CLIENTS = {
     *(f"{method} /v1/{path}" for method in ("GET", "DELETE") for path in ("files/{file_id}", "batches/{batch_id}")),
     "POST /v1/responses",
     "GET /v1/responses/{response_id}",
+    "GET /v1/responses/{response_id}/input_items",
     "DELETE /v1/responses/{response_id}",
     "POST /v1/responses/{response_id}/cancel",
     "GET /v1/chat/completions/{completion_id}",
@@ -290,6 +292,27 @@ async def test_each_key_has_its_own_salt_whatever_its_program(tmp_path: Path) ->
         assert first == second
         assert len({first[0], other[0], ""}) == 3
         assert owners[0] == ""
+
+
+async def test_a_requests_salt_is_combined_with_its_keys(tmp_path: Path) -> None:
+    bodies = {
+        "/v1/chat/completions": ASK,
+        "/v1/completions": {"model": ASK["model"], "prompt": "hello"},
+        "/v1/responses": {"model": ASK["model"], "input": "hello"},
+        "/v1/messages": {**ASK, "max_tokens": 0},
+        "/api/chat": ASK,
+    }
+    users = [(key, salt) for key in ("ann", "owner") for salt in ("", "secret/1", "secret/2")]
+    async with keyed(tmp_path) as node:
+        for path, body in bodies.items():
+            for key, salt in users:
+                await node.ask(node.ann if key == "ann" else OWNER, "POST", path, {**body, "cache_salt": salt})
+        salts = [each.cache_salt for each in node.backend.requests]
+    assert salts == salts[:6] * len(bodies)
+    assert len({*map(without_chat, salts)}) == 6
+    assert [*map(key_id_of, salts[:6])] == [salts[0]] * 3 + [""] * 3
+    assert chat_tag(chat_salt(salts[1], "chat")) == chat_tag(chat_salt(salts[0], "chat"))
+    assert "secret" not in str(salts)
 
 
 async def test_a_client_sees_and_cancels_only_its_own_requests(tmp_path: Path) -> None:

@@ -31,6 +31,7 @@ BY_ID = {
     "GET /v1/files/{file_id}/content": ("file", "output"),
     "GET /v1/batches/{batch_id}": ("batch", "running batch"),
     "GET /v1/responses/{response_id}": ("response", "running response"),
+    "GET /v1/responses/{response_id}/input_items": ("response", "running response"),
     "GET /v1/chat/completions/{completion_id}": ("chat",),
     "POST /v1/batches/{batch_id}/cancel": ("running batch",),
     "POST /v1/responses/{response_id}/cancel": ("running response",),

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 import pytest
 from llguidance import LLMatcher
 from tokenizers import Tokenizer
 
+from meshinfer.base.errors import BadInput
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.compiler import grammar_of
-from meshinfer.text.grammar.process import vocabulary_of
-from meshinfer.text.grammar.response import answer_grammar
+from meshinfer.text.grammar.process import split_beginning, vocabulary_of
+from meshinfer.text.grammar.response import answer_grammar, continued_call_grammar, continued_text_grammar
 from meshinfer.text.model import TextModel
+from meshinfer.wire.grammar_process import Follow
 from meshinfer.wire.requests import Generated
 from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer
 
@@ -129,8 +132,42 @@ def test_space_that_a_tokenizer_puts_before_each_text_is_allowed():
     assert accepts(model, answer_grammar(model, (), text=grammar_of("regex", "ab")), tokenizer, "ab")
 
 
+CITY = grammar_of("json_schema", '{"properties": {"city": {"type": "string"}, "large": {"type": "boolean"}}}')
+
+
+@pytest.mark.parametrize("used", [PLAIN, SPECIAL, HARMONY])
+@pytest.mark.parametrize(
+    ("text", "begun", "rest", "whole"),
+    [
+        (TEXT, "Pa", "ris", "Paris"),
+        (CITY, '{"city": "Rome",', ' "large": true}', '{"city": "Rome"}'),
+        (CITY, '\r\n{\r\n\r\n  "city":   "<think>  é', '"}', "{}"),
+        (CITY, '{"city": "Rome"}\n', "", "{}"),
+        (grammar_of("json_object", ""), '{"a": [1, 2', "3]}", "{}"),
+        (grammar_of("lark", 'root ::= "a"+ "b"'), "a" * 5000, "ab", "ba"),
+    ],
+    ids=lambda each: each[:12],
+)
+def test_a_begun_text_goes_on_inside_its_format(used: Any, text: str, begun: str, rest: str, whole: str):
+    model, tokenizer = used
+    grammar = continued_text_grammar(model, text, begun)
+    assert accepts(model, grammar, tokenizer, rest)
+    assert not accepts(model, grammar, tokenizer, whole)
+
+
+def test_a_begun_call_goes_on_inside_its_schema():
+    model, tokenizer = model_with("<tool_call>", "</tool_call>")
+    grammar = continued_call_grammar(model, [TOOL], '<tool_call>\n{"name": "f", "argu', parallel=False)
+    assert accepts(model, grammar, tokenizer, 'ments": {}}\n</tool_call>')
+    with pytest.raises(BadInput, match="goes wrong at 'g'"):
+        continued_call_grammar(model, [TOOL], '<tool_call>\n{"name": "g', parallel=False)
+
+
 def accepts(model: TextModel, grammar: str, tokenizer: Tokenizer, answer: str) -> bool:
-    matcher = LLMatcher(vocabulary_of(model, tokenizer.get_vocab_size()), grammar, log_level=0)
+    vocabulary = vocabulary_of(model, tokenizer.get_vocab_size())
+    order, begun = split_beginning(Follow(0, grammar, (), ()), vocabulary)
+    matcher = LLMatcher(vocabulary, order.grammar, log_level=0)
+    assert matcher.consume_tokens(begun)
     assert not matcher.is_error(), f"{matcher.get_error()}\n{json.loads(grammar)}"
     token_ids = tokenizer.encode(answer, add_special_tokens=False).ids
     return matcher.try_consume_tokens(token_ids) == len(token_ids) and matcher.is_accepting()

@@ -55,6 +55,7 @@ async def _complete(history: RunHistory, rng: random.Random, tier: str, tokens: 
     """Stream a completion, and check its text, its error and its wait for the first token."""
     prompt, seed, laptop, first_at = f"{rng.random()}", rng.getrandbits(16), history.entry(rng), math.inf
     body = {"model": model, "prompt": prompt, "seed": seed, "max_tokens": tokens, "service_tier": tier, "stream": True}
+    body["cache_salt"] = "gateway" * (seed % 2)
 
     def on_data(data: bytes) -> None:
         nonlocal first_at
@@ -273,7 +274,7 @@ async def _batch(history: RunHistory, rng: random.Random) -> None:
 
 @action("client")
 async def _bulky_batch(history: RunHistory, rng: random.Random) -> None:
-    """A guest's batch whose results would fill the store. They echo the prompts, so nothing is computed."""
+    """A guest's batch whose results would fill the store. They echo the prompts, so nothing is generated."""
     if "bulky batch" not in history.outcomes and (key := one_of(rng, history.keys[1:])):
         history.outcomes.append("bulky batch")  # once in a run, since it takes as long as three runs
         model = MODELS[2].model_id

@@ -1,7 +1,7 @@
 """OpenAI's Responses: parses request bodies, and resolves their references to stored responses.
 
-New versions of OpenAI's clients and of Codex send new fields, so unknown fields are ignored, unless they look like a
-misspelling of a known one. Null means absent.
+New versions of OpenAI's clients and of Codex send new fields, so unknown fields only cause a warning, unless they look
+like a misspelling of a known one. Null means absent.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from meshinfer.api.errors import BadParameter
 from meshinfer.api.http.large_json import to_json_in_steps
 from meshinfer.api.http.validation import validated
 from meshinfer.api.images.parts import attachments_in, left_out
-from meshinfer.api.openai.request import answer_format_of
+from meshinfer.api.openai.request import NO_DESCRIPTION, STREAM_OPTIONS, answer_format_of
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages, without_image_data
 from meshinfer.api.openai.responses.output import REPORTED_SAMPLING, BackgroundDialect, ResponsesDialect
 from meshinfer.api.openai.responses.store import Remembered, StoredResponses, values_of
 from meshinfer.api.openai.responses.tools import callable_tools, hosted_tool_warnings, offered_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
-from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, unserved_warnings
+from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, roots_of, unserved_warnings
 from meshinfer.api.parameters.priority import tier_of
 from meshinfer.api.parameters.request_fields import (
     MAX_MESSAGES,
@@ -40,6 +40,7 @@ from meshinfer.api.parameters.request_fields import (
     without_nulls,
 )
 from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
+from meshinfer.api.parameters.unread_fields import refuse_unread, unread_warnings
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
 from meshinfer.base.units import format_bytes
@@ -56,6 +57,9 @@ _REFUSED = (
     UnservedField("moderation", "moderation is not available"),
 )
 _REPORTED = (
+    *STREAM_OPTIONS,
+    UnservedField("text.format.description", NO_DESCRIPTION),
+    UnservedField("prompt_cache_options.comparison_response_id", "a warning explains a cache miss"),
     UnservedField("include.*", _NO_LOGPROBS, only=("message.output_text.logprobs",)),
     UnservedField("context_management", "nodes do not summarise conversations"),
     UnservedField("text.verbosity", "no model has this setting", unless=("medium",)),
@@ -98,11 +102,13 @@ class _Reasoning(Tolerant):
     """The old name of `summary`."""
     max_tokens: TokenLimit | None = None
     """OpenRouter's thinking budget."""
+    exclude: bool | None = None
+    """OpenRouter's form of `include_reasoning: false`."""
 
 
 class _PromptCache(Tolerant):
     prewarm: bool | None = None
-    """Only fill the prefix cache. The response ends with its first token."""
+    """Only fill the prefix cache."""
 
 
 class _Text(Tolerant):
@@ -132,6 +138,7 @@ class ResponsesBody(Tolerant, SamplingOptions, CacheOptions):
     parallel_tool_calls: bool = True
     text: _Text = _Text()
     reasoning: _Reasoning = _Reasoning()
+    include_reasoning: bool = True
     background: bool = False
     """Run the response without a connection. Any node can then retrieve, stream or cancel it."""
     store: bool = True
@@ -140,6 +147,9 @@ class ResponsesBody(Tolerant, SamplingOptions, CacheOptions):
     """`auto` drops the oldest items of a conversation that does not fit."""
     metadata: dict[str, Any] | None = None
     prompt_cache_options: _PromptCache = _PromptCache()
+
+
+_KNOWN = {*ResponsesBody.model_fields, *roots_of(*_REFUSED, *_REPORTED)}
 
 
 def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
@@ -151,6 +161,7 @@ def parse_responses(body: Mapping[str, Any]) -> ResponsesBody:
     given = supported_sampling(body, ResponsesBody.model_fields)
     refuse_unserved(given, _REFUSED)
     refuse_misspelt(given, ResponsesBody.model_fields, foreign=_FOREIGN)
+    refuse_unread(given, _KNOWN)
     refuse_misspelt_inside(given, reasoning=_Reasoning, text=_Text)
     parsed = validated(ResponsesBody, given)
     if (size := len(to_json_in_steps(parsed.metadata or {}))) > MAX_METADATA_BYTES:
@@ -207,14 +218,15 @@ class ResponsesApi:
             model_id=model_id_of(parsed.model),
             messages=messages,
             template_arguments=reasoning_arguments(None, effort if effort in get_args(_Effort) else None),
-            max_new_tokens=1 if parsed.prompt_cache_options.prewarm else positive_limit(parsed.max_output_tokens),
+            max_new_tokens=0 if parsed.prompt_cache_options.prewarm else positive_limit(parsed.max_output_tokens),
             stops=tuple(parsed.stop or ()),
             tools=callable_tools(offered, choice, parallel=parsed.parallel_tool_calls),
             streams_calls=parsed.stream or parsed.background,
             answer_format=None if compacts else answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
             may_truncate="truncation" not in parsed.model_fields_set,
-            warnings=(*unserved_warnings(body, _REPORTED), *warnings),
+            warnings=(*unserved_warnings(body, _REPORTED), *unread_warnings(body, _KNOWN), *warnings),
+            hides_reasoning=not parsed.include_reasoning or bool(parsed.reasoning.exclude),
             thinking_budget=first_budget(parsed.reasoning.max_tokens),
             is_detached=parsed.background,
         )

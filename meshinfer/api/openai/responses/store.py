@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -165,6 +165,23 @@ class StoredResponses:
     def get(self, response_id: str, client_key_id: str = "") -> Mapping[str, Any]:
         """The response with this id, if this node holds it. Raises NotFound."""
         return self.response_in(self._required(response_id, client_key_id))
+
+    def input_of(self, copy: RequestCopy) -> Iterator[dict[str, Any]]:
+        """The conversation that a response answers. Each item has a type and an id of its own, as OpenAI lists them."""
+        values, seen = copy.journal.values, set[str]()
+        if "items" in values and not copy.journal.abort:
+            stored = values["items"][: len(values["items"]) - len(self.response_in(copy)["output"])]
+        else:
+            stored = values.get("input", ())
+        for index, value in enumerate(stored):
+            (item,) = self._json_of(value)
+            if not isinstance(item.get("id"), str) or item["id"] in seen:
+                item["id"] = f"item_{copy.request_id}_{index}"
+            seen.add(item["id"])
+            if item.setdefault("type", "message") == "message" and isinstance(text := item.get("content"), str):
+                part = {"type": "output_text", "annotations": []} if item["role"] == "assistant" else {}
+                item["content"] = [{"type": "input_text", "text": text, **part}]
+            yield {"status": "completed", **item}
 
     def response_in(self, copy: RequestCopy) -> dict[str, Any]:
         """The response object in its present state. A running response has no output yet, as at OpenAI."""

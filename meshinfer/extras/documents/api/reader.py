@@ -109,7 +109,7 @@ class DocumentReader:
         self._processes = DocumentProcess(), DocumentProcess()
         """One reader process for the owner's requests, and one for guests' requests."""
         self._turns = KeyTurns()
-        self._cache: OrderedDict[tuple[str | bytes, str, str, bool, str], Document] = OrderedDict()
+        self._cache: OrderedDict[tuple[str | bytes, str, str, str, bool, str], Document] = OrderedDict()
         """Most recently used last. Entries are per client, so that a fast response cannot reveal others' documents."""
 
     async def read(self, given: str | bytes, name: str, request: DocumentRequest) -> Document:
@@ -124,7 +124,7 @@ class DocumentReader:
         `identity` is the hash of `given`, or the id of a stored file if `given` is None.
         """
         key_id = request.client_key_id
-        key = identity, name, key_id, request.with_pictures, request.pages
+        key = identity, name, key_id, request.tenant, request.with_pictures, request.pages
         if (document := self._cache.get(key)) is None:
             async with self._turns.turn(key_id):
                 if (document := self._cache.get(key)) is None:  # an earlier request may have read it meanwhile
