@@ -27,7 +27,7 @@ IGNORED: Mapping[str, str] = {
     **_all("every prefix is cached, and found by its tokens", "prompt_cache_key prompt_cache_options cache_control"),
     **_all("no other model or provider ever answers", "models route provider fallbacks"),
     **_all("nothing leaves the mesh", "inference_geo storage_routing"),
-    **_all("a prompt that does not fit gets an error", "transforms n_keep n_discard"),
+    **_all("a full context is reported, and never shifted", "transforms n_keep n_discard shift"),
     **_all("hosted tools never run", "max_tool_calls image"),
     **_all("it tunes a sampler that is refused", " ".join(IGNORED_DETAILS)),
     **_all("`priority.py` reads it from the raw body", "service_tier priority"),

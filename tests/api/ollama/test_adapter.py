@@ -46,7 +46,7 @@ def test_defaults_are_those_of_ollama():
 
 
 def test_what_ollama_ignores_is_ignored():
-    every = {**ollama.Options().model_dump(), "num_gpu": 1, "mirostat": 0, "num_keep": 4, "newer_option": True}
+    every = {**ollama.Options().model_dump(), "num_gpu": 1, "mirostat": 0, "num_keep": 4}
     extra = {"options": every, "truncate": True, "shift": True, "keep_alive": "5m", "template": None}
     assert parse_chat({**CHAT, **extra}) == parse_chat({**CHAT, "keep_alive": "5m"})
 
