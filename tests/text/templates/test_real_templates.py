@@ -17,6 +17,7 @@ from llguidance import LLMatcher, LLTokenizer
 
 from meshinfer.api.dialect import GenerationInput, Tools
 from meshinfer.api.parameters.request_fields import reasoning_arguments
+from meshinfer.api.parameters.structured_output import beginning_of
 from meshinfer.api.parameters.thinking_budget import budget_of
 from meshinfer.api.prompting.prompts import tokenised_prompts
 from meshinfer.base.errors import BadInput
@@ -24,9 +25,12 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.sequences import shared_length
 from meshinfer.text.completion import TextAnswer
 from meshinfer.text.grammar.compiler import grammar_of
+from meshinfer.text.grammar.process import split_beginning
 from meshinfer.text.grammar.response import answer_grammar
 from meshinfer.text.templates.conversation import Message, for_template, with_json_arguments
+from meshinfer.text.tool_calls.formats import INKLING
 from meshinfer.text.tool_calls.recognition import writes_unknown_calls
+from meshinfer.wire.grammar_process import Follow
 from meshinfer.wire.requests import Generated
 from tests.tools.real_templates import real_template, real_text_model, stand_in_tokenizer, template_names
 
@@ -289,6 +293,31 @@ def test_grammars_allow_turns(case: str):
             assert matcher.is_accepting() or any(matcher.validate_tokens([stop]) for stop in model.stop_token_ids)
 
     _check_all(f"allow {case}", check)
+
+
+def test_a_begun_call_is_completed_and_returned_whole():
+    call = "save", {"body": "Begun and ended"}
+
+    def check(family: Family) -> None:
+        model = family.model
+        if model.answers_in_channels or model.call_format == INKLING:  # their calls are no part of a message's text
+            return
+        begun, rest = model.call_format.write([call]).split(" and ")
+        tools, messages = Tools((TOOLS[0],), required=True), (*START, _says("assistant", begun))
+        ask = GenerationInput(ModelId("any"), messages, True, {"enable_thinking": False}, tools=tools)
+        (prompt,) = tokenised_prompts(ask, model, 0, 0, 10**6)
+        order, begun_ids = split_beginning(Follow(0, prompt.grammar, (), ()), family.vocabulary)
+        matcher = LLMatcher(family.vocabulary, order.grammar, log_level=0)
+        ids = model.encode_text(f" and {rest}", add_special=False)
+        assert matcher.consume_tokens([*begun_ids, *ids]), matcher.get_error()
+        assert matcher.is_accepting()
+        begun = beginning_of(ask, model, prompt.token_ids).call
+        answer = TextAnswer(model, (), tools=TOOLS, continues=True, has_grammar=True, begun_call=begun)
+        deltas = [*(answer.push(Generated(*token)) for token in enumerate(ids)), answer.finish()]
+        assert [(each.name, json.loads(each.arguments)) for delta in deltas for each in delta.tool_calls] == [call]
+        assert not any(delta.text for delta in deltas)
+
+    _check_all("continue a call", check)
 
 
 def test_a_question_keeps_the_prefix_of_an_agents_run():
