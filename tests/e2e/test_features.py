@@ -513,7 +513,7 @@ def test_a_hybrid_models_prefix_cache_survives_a_restart_and_other_cuts(mesh: Lo
     response = chat(mesh, model, *turns)
     assert response["usage"]["prompt_tokens_details"]["cached_tokens"] >= 384
     assert response["choices"] == uncached["choices"]
-    assert chat(mesh, model, *turns, cache_salt="other")["usage"]["prompt_tokens_details"]["cached_tokens"] == 0
+    assert "prompt_tokens_details" not in chat(mesh, model, *turns, cache_salt="other")["usage"]
     for agent in mesh.agents.values():
         assert plain_share(agent.home) == 0
 

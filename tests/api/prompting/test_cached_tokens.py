@@ -30,9 +30,10 @@ async def test_a_request_for_no_tokens_computes_its_prompt_but_counting_does_not
         await server.http("POST", "/api/chat", json={**ASK, "_debug_render_only": True})
         assert not server.backend.requests
         message = await server.anthropic(lambda client: client.messages.create(**ASK, max_tokens=0))
-        text = await server.openai(lambda client: client.completions.create(model=MODEL, prompt="a", max_tokens=0, n=3))
+        body = {"model": MODEL, "prompt": "a", "max_tokens": 0, "n": 3}
+        (text, *_) = (await server.http("POST", "/v1/completions", json=body)).json()["choices"]
         prewarm = {"model": MODEL, "input": "hello", "prompt_cache_options": {"prewarm": True}}
         response = (await server.http("POST", "/v1/responses", json=prewarm)).json()
     assert [each.max_new_tokens for each in server.backend.requests] == [1, 1, 1]
-    assert (message.content, message.usage.output_tokens, text.choices[0].text) == ([], 0, "")
+    assert (message.content, message.usage.output_tokens, text["text"]) == ([], 0, "")
     assert response["usage"]["output_tokens"] == 0
