@@ -64,7 +64,7 @@ def load_or_make_identity(home: Path) -> KeyPair:
 
 def replace_identity(home: Path) -> None:
     """Give `home` a new identity, and keep its owner's. Raises BadInput if it is not writable."""
-    provide_owner(home, node_id_of(ID.from_pubkey(load_or_make_identity(home).public_key)))
+    provide_owner(home, node_id_of(ID.from_pubkey(load_or_make_identity(home).public_key)), must_save=True)
     write_secret(home / IDENTITY_FILE, create_new_key_pair().private_key.serialize(), replace=True)
 
 
