@@ -402,6 +402,11 @@ class DetachedRequests:
         sealed = [each for each in await self.unseal_all() if self.rights(each, client_key_id) >= DataRights.OWN]
         return list({each.handle: each for each in (*sealed, *found)}.values())
 
+    def hidden_of(self, client_key_id: str) -> list[RequestHeader]:
+        """What a caller has on this disk under a mesh id that is not known to be this mesh's."""
+        headers = (each.header for each in self._storage.hidden())
+        return [each for each in headers if self.rights(each, client_key_id) >= DataRights.OWN]
+
     async def unseal_all(self) -> list[RequestHeader]:
         """Unseal the copies that this node can open, on all nodes. Returns the headers of the others."""
         return []

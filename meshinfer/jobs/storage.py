@@ -87,6 +87,10 @@ class CopyStorage:
         """The mesh's copies on this disk whose ids this node does not know (`sealing`)."""
         return []
 
+    def hidden(self) -> list[SavedState]:
+        """The copies of other meshes. After a new join, those of this mesh are among them until a member is met."""
+        return []
+
     def unseal(self, request_ids: Iterable[str], *, is_of_any_mesh: bool = False) -> list[RequestCopy]:
         """Move the sealed copies with these ids into the store, and return them."""
         del request_ids, is_of_any_mesh
@@ -137,7 +141,7 @@ class DiskCopyStorage(CopyStorage):
         if self._database.refusal:
             log.warning("%s", self._database.refusal, extra={"topic": WarningTopic.STORED_FILES})
             self._this_node.mesh.warn(WarningTopic.STORED_FILES, str(self._database.refusal)[-256:])
-        if count := len(self.disk.sealed) - len(self.sealed()):
+        if count := len(self.hidden()):
             log.warning(
                 "this laptop's %s of another mesh (%d) are hidden until it is a member of that mesh again. "
                 "They expire as usual; `meshinfer leave --wipe` deletes them now, with all others on this laptop",
@@ -247,6 +251,9 @@ class DiskCopyStorage(CopyStorage):
 
     def sealed(self) -> list[SavedState]:
         return [each.state for each in self.disk.sealed.values() if not self.disk.is_foreign(each.state)]
+
+    def hidden(self) -> list[SavedState]:
+        return [each.state for each in self.disk.sealed.values() if self.disk.is_foreign(each.state)]
 
     def unseal(self, request_ids: Iterable[str], *, is_of_any_mesh: bool = False) -> list[RequestCopy]:
         found = ((each, self.disk.sealed.get(handle_of(each))) for each in (request_ids if self.disk.sealed else ()))

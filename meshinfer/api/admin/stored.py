@@ -33,6 +33,8 @@ class StoredAnswer(TypedDict):
     own: StoredCounts
     away: list[str]
     """The laptops that could not be asked, and may have more."""
+    hidden: StoredCounts
+    """What this laptop holds for the caller in another mesh, or in this one until it meets a member after a `join`."""
     only_here: NotRequired[StoredCounts]
 
 
@@ -49,7 +51,8 @@ class StoredApi(Endpoints):
         own, present = await stored_by(backend, key_id), backend.topology().by_id
         members = backend.roster.roster.members if backend.roster else ()
         away = sorted(each.called for each in members if each.node_id not in present and not each.main_node_id)
-        answer: StoredAnswer = {"own": own, "away": away}
+        hidden = _counted([*backend.batches.hidden_of(key_id), *backend.detached.hidden_of(key_id)])
+        answer: StoredAnswer = {"own": own, "away": away, "hidden": hidden}
         if not key_id:
             answer["only_here"] = _counted([*await backend.batches.only_here(), *await backend.detached.only_here()])
         return JSONResponse(answer)

@@ -214,6 +214,25 @@ async def test_each_owner_keeps_its_data_after_a_removal_and_a_new_join(keeps_co
             )
 
 
+async def test_a_rejoined_laptop_counts_what_it_hides_until_it_meets_a_member(autojump_clock: MockClock):
+    async with laptops(2) as household:
+        stays, removed = household.laptops
+        await upload(removed)
+        await stays.call("DELETE", f"/members/{removed.name}")
+        code = stays.node.roster.roster.code
+        await household.quit(removed)
+        await household.quit(stays)
+        await household.join(removed, code, "returned")
+
+        async def counts(**account: Any) -> list[int]:
+            found = (await removed.call("GET", "/stored", **account)).json
+            return [found[each]["files"] for each in ("own", "hidden")]
+
+        assert [await counts(), await counts(account=SECOND_ACCOUNT)] == [[0, 1], [0, 0]]
+        await restart(household, stays, removed)
+        assert await counts() == [1, 0]
+
+
 async def test_callers_of_an_unknown_account_have_only_their_ids(autojump_clock: MockClock):
     async with laptops(2) as household:
         laptop, other = household.laptops

@@ -389,12 +389,16 @@ def remove(
 
 def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
     found = get(mesh.url, mesh.api_key, "/stored")
-    stored, away = found["own"]["summary"], format_list(found["away"])
-    unasked = f"{away} could not be asked, and may have data of yours. Repeat this when all laptops are present."
-    if not stored:
-        err.print(
-            f"The present laptops have nothing of yours. {unasked}" if away else "You have stored nothing in this mesh."
+    stored, missed = found["own"]["summary"], ""
+    if away := format_list(found.get("away", ())):  # an agent of release 0.10.0 sends neither field
+        missed += f" {away} could not be asked, and may have data of yours. Repeat this when all laptops are present."
+    if hidden := found.get("hidden", {}).get("summary"):
+        missed += (
+            f" This laptop hides {hidden} of yours from before its last `meshinfer join`. Repeat this once it has met "
+            "a member of that mesh, or run `meshinfer leave --wipe`."
         )
+    if not stored:
+        err.print(f"Found nothing to delete.{missed}" if missed else "You have stored nothing in this mesh.")
         return
     # The other jobs belong to another key or mesh.
     jobs = [job for job in jobs if mesh.batches().find(job.batch_ids)]
@@ -405,7 +409,7 @@ def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
     for job in jobs:
         mesh.batches().discard(job.batch_ids)  # an earlier release may not have recorded their sender
         job.forget()
-    err.print(f"Deleted {deleted or 'nothing'}." + (f" {unasked}" if away else ""))
+    err.print(f"Deleted {deleted or 'nothing'}.{missed}")
 
 
 def _unknown(batch: str | None) -> BadInput:
