@@ -338,6 +338,10 @@ def _remove_leftover(path: Path) -> None:
     status = path.lstat()
     if is_link(path) or (sys.platform != "win32" and status.st_uid != os.geteuid()):
         return
+    # A user's own `meshinfer-check-20270108` has such a name too, but `mkdtemp` makes only private directories.
+    is_private_directory = path.is_dir() and (sys.platform == "win32" or not status.st_mode & 0o077)
+    if not (path.name.endswith(TEMPORARY_SUFFIX) or is_private_directory):
+        return
     is_old = time.time() - status.st_mtime > _ABANDONED_SECONDS
     if path.is_dir() and (is_old or path.name.endswith(TEMPORARY_SUFFIX)):
         _remove_unless_held(path)

@@ -269,6 +269,17 @@ def test_a_start_removes_leftovers_and_nothing_else(tmp_path: Path, monkeypatch:
         assert [path for path in (*left, *kept) if path.exists()] == kept
 
 
+@pytest.mark.posix("Windows has no modes")
+def test_a_users_own_files_with_the_name_of_an_old_leftover_stay(tmp_path: Path) -> None:
+    (directory := tmp_path / "meshinfer-check-20270108").mkdir()
+    directory.chmod(0o755)
+    (file := tmp_path / "meshinfer-speed-results1").touch()
+    for path in (directory, file):
+        os.utime(path, (10**9, 10**9))
+    files.remove_leftovers(tmp_path)
+    assert sorted(tmp_path.iterdir()) == [directory, file]
+
+
 @pytest.mark.posix("each user of Windows has a temporary directory")
 def test_another_users_leftovers_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (theirs := tmp_path / "a.meshinfer-tmp").mkdir()
