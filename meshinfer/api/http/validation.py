@@ -31,6 +31,7 @@ _EXPECTED: Mapping[str, str] = {
     "bool_type": "true or false",
     "bool_parsing": "true or false",
     "string_type": "text",
+    "string_pattern_mismatch": "text that matches {pattern}",
     "list_type": "a list",
     "dict_type": _OBJECT,
     "model_type": _OBJECT,
