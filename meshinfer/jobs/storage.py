@@ -32,6 +32,7 @@ _PACE_SECONDS = 0.25
 """The least time between two writes of running responses. A crash of their only laptop loses so much of their tokens."""
 _WARNING_SECONDS = 24 * 3600.0
 """How long `meshinfer status` warns that the database file was damaged."""
+_UNSAVED = "new responses cannot be saved on this laptop's disk, so a restart may lose them. Free some disk space"
 
 
 class CopyStorage:
@@ -186,13 +187,20 @@ class DiskCopyStorage(CopyStorage):
                 except NoRoom as error:
                     if not self.failure:
                         log.warning("%s cannot be saved: %s", self.noun, error)
+                        self._warn_of_unsaved(_UNSAVED)
                     self.failure = error
                     self._unsaved.notify()
                     if not self._database.is_damaged:
                         with suppress(NoRoom):
                             await self._write(self.disk.deletions())
                     raise
+                if self.failure:
+                    self._warn_of_unsaved("")
                 self.failure = self._database.refusal
+
+    def _warn_of_unsaved(self, text: str) -> None:
+        if not self.is_synchronous:  # a file or batch is refused instead
+            self._this_node.mesh.warn(WarningTopic.UNSAVED_RESPONSES, text)
 
     async def save_deletions(self) -> None:
         try:

@@ -21,6 +21,7 @@ class WarningTopic(StrEnum):
     ONE_COPY = "one copy"
     SEALED_BATCHES = "sealed batches"
     SEALED_RESPONSES = "sealed responses"
+    UNSAVED_RESPONSES = "unsaved responses"
 
 
 NETWORK_TOPICS = (WarningTopic.LAN_ACCESS, WarningTopic.FIREWALL, WarningTopic.NO_PATH, WarningTopic.STALLED_LINK)
@@ -32,5 +33,6 @@ LASTING_TOPICS = (
     WarningTopic.ONE_COPY,
     WarningTopic.SEALED_BATCHES,
     WarningTopic.SEALED_RESPONSES,
+    WarningTopic.UNSAVED_RESPONSES,
 )
 """Warnings that stay on a node's card while their cause lasts. Trust the card for these: the log may be outdated."""

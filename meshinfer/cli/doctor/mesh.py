@@ -30,6 +30,13 @@ _AWAY = {
     "dead": "was lost {} ago",
 }
 _ON_CARDS = {*LASTING_TOPICS, WarningTopic.BLOCKED_RUNNER}
+_OF_STORED_DATA = {
+    WarningTopic.STORED_FILES,
+    WarningTopic.ONE_COPY,
+    WarningTopic.SEALED_BATCHES,
+    WarningTopic.SEALED_RESPONSES,
+    WarningTopic.UNSAVED_RESPONSES,
+}
 
 
 def findings(
@@ -166,7 +173,7 @@ def _warning(node: Mapping[str, Any], *, is_alone: bool) -> Finding:
     if node.get("warning_topic") == WarningTopic.MESH_NAME:
         text, _, do = node["warning"].rpartition(". ")
         return Finding("name", f"{node['name']}: {text}", do, "bad")
-    if node.get("warning_topic") in {WarningTopic.STORED_FILES, WarningTopic.ONE_COPY}:
+    if node.get("warning_topic") in _OF_STORED_DATA:
         return Finding("files", f"{node['name']}: {node['warning']}", state="notice")
     return Finding("node", f"{node['name']}: {node['warning']}", state="bad")
 

@@ -9,11 +9,13 @@ import shutil
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from meshinfer.base.errors import NoRoom
 from meshinfer.jobs.database import BATCHES, DIRECTORIES
 from meshinfer.jobs.journal import ValuePart
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
@@ -121,6 +123,18 @@ async def test_no_disk_gets_a_response_that_refuses_it(autojump_clock: MockClock
         others = (await second.call("POST", "/v1/responses", ASK)).json["id"]
         assert response_text(await ended(first, f"/v1/responses/{others}"))
         assert [has_rows(first.node.home, each[-32:]) for each in (stored, others)] == [True, False]
+
+
+async def test_a_full_disk_is_reported_until_its_responses_are_saved(autojump_clock: MockClock):
+    async with laptops(1) as household:
+        (laptop,) = household.laptops
+        database, card = laptop.node.services.detached.store._disk.database, laptop.node.services.this_node.own_card
+        database.write = Mock(side_effect=NoRoom("the disk is full", reason="disk"))
+        response_id = (await laptop.call("POST", "/v1/responses", ASK)).json["id"]
+        assert "a restart may lose them" in card().warning
+        del database.write
+        await household.until(lambda: not card().warning)
+        assert has_rows(laptop.node.home, response_id[-32:])
 
 
 async def test_responses_evict_only_older_responses(autojump_clock: MockClock):
