@@ -46,6 +46,7 @@ MAY_READ_IT = {
     "jobs/outboxes.py": "age of a stored response, which counts a suspend; it is sent as a duration",
     "jobs/replication.py": "age of a stored response, which counts a suspend",
     "jobs/requests.py": "age of a stored response, which counts a suspend",
+    "jobs/storage.py": "age of a sealed copy, which outlives the agent",
     "jobs/tombstones.py": "expiry of a tombstone, which outlives the agent; it is sent as a duration",
     "machine/device_trials.py": "end of a GPU's ban, which outlives the agent",
     "machine/facts.py": "age of a file",
