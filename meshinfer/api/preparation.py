@@ -74,6 +74,8 @@ class RequestContext:
     account: RequestAccount = field(default=NO_ACCOUNT, kw_only=True)
     # The following fields are shared by all requests of an agent.
     dates: ConversationDates = field(default_factory=ConversationDates)
+    chat_dates: ConversationDates = field(default_factory=ConversationDates)
+    """Those of chats with a `cache_id`. They stay in memory, because such a chat must be able to leave all disks."""
     recent_prompts: RecentPrompts = field(default_factory=RecentPrompts)
     told: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The template warnings that were already sent, as (model id, warning) pairs."""
@@ -241,7 +243,9 @@ class Preparation:
             return request
         # A batch may run on another laptop than its sender's, whose disk must not get digests of its rows.
         stores = context.stores_cache and not request.only_counted and context.priority != BATCH_PRIORITY
-        start = context.dates.start_of(self.sent_messages, self._salt, stores=stores)
+        start = (context.chat_dates if request.cache_id else context.dates).start_of(
+            self.sent_messages, self._salt, stores=stores
+        )
         return replace(request, template_arguments={TEMPLATE_TIME: start.isoformat(), **request.template_arguments})
 
     def _prompts(self, turn: GenerationInput) -> tuple[Prompt, ...]:

@@ -17,7 +17,7 @@ WITHOUT_ACTION = {
     **dict.fromkeys(("POST /tokenize", "POST /detokenize", "POST /v1/messages/count_tokens", "POST /api/show"), _READS),
     **dict.fromkeys(("POST /invitation", "POST /page/failover"), _READS),
     **dict.fromkeys(("POST /page/sign-in", "POST /page/sign-out"), _NAMES),
-    "DELETE /cache/{cache_id}": "it changes the rules that DELETE /cache does; tests/sim/caches/test_cache_privacy.py",
+    "DELETE /cache/chats/{cache_id}": "it changes the rules that DELETE /cache does; tests/sim/caches/test_cache_privacy.py",
     "POST /documents": "it stores nothing, and its parser is a process",
     **dict.fromkeys(("POST /api/pull", "POST /models/pull", "POST /models/fetch"), _FILES),
     "DELETE /pulls/{model:path}": _FILES,

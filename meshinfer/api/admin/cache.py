@@ -8,7 +8,7 @@
 
 No route deletes anything else. All three return the same structure, which lists the affected nodes.
 
-`DELETE /cache/{cache_id}` clears one chat of the caller from all disks. Clients may use it, so it returns nothing.
+`DELETE /cache/chats/{cache_id}` clears one chat of the caller from all disks. Clients may use it, so it returns nothing.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class CacheApi(Endpoints):
         node = None if query.node is None else node_named(self._backend, query.node, "node")
         return self._response(await self._backend.cache.clear(model_id, node), has_cleared=True, of_mesh=node is None)
 
-    @route("DELETE", "/cache/{cache_id}", status=204, media_types=())
+    @route("DELETE", "/cache/chats/{cache_id}", status=204, media_types=())
     async def _clear_chat(self, request: Request) -> Response:
         """Delete from all disks the cache of the caller's chat completions with this `cache_id`, and store no more."""
         await self._backend.cache.clear_chat(client_key_id(request), validated(_ChatPath, request.path_params).cache_id)

@@ -168,7 +168,7 @@ class ChatBody(OpenAiBody):
     background: bool = False
     """Go on if the connection or this node is lost. GET /v1/chat/completions/{id} resumes the stream at any node."""
     cache_id: CacheId | None = None
-    """Gives this chat its own prefix cache on disk, which DELETE /cache/{cache_id} deletes."""
+    """Gives this chat its own prefix cache on disk, which DELETE /cache/chats/{cache_id} deletes."""
 
     @property
     def continues_last(self) -> bool:

@@ -25,7 +25,7 @@ from meshinfer.wire.records import MAX_GRAMMAR_CHARS
 
 
 @dataclass(frozen=True, slots=True)
-class Beginning:
+class BegunResponse:
     """The part of a response that the client has written, without its reasoning."""
 
     text: str = ""
@@ -33,27 +33,27 @@ class Beginning:
     """The tool calls after `text`, from their first marker on."""
 
 
-def beginning_of(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int]) -> Beginning:
+def beginning_of(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int]) -> BegunResponse:
     """The beginning of the response with which the prompt ends. Empty if no constraint or parser needs it."""
     tools = request.tools
     if not ((tools or request.answer_format) and request.continues_response) or model.begins_reasoning(prompt_ids):
-        return Beginning()
+        return BegunResponse()
     if not isinstance(text := request.messages[-1]["content"], str):
-        return Beginning()
+        return BegunResponse()
     if request.continues_last == BY_TEMPLATE and not model.prompt_text(prompt_ids[-64:]).rstrip().endswith(
         text.rstrip()[-4:]
     ):
-        return Beginning()  # the template has closed the message
+        return BegunResponse()  # the template has closed the message
     if (markers := model.reasoning_markers) and text.lstrip().startswith(markers[0]) and markers[1] in text:
         text = text.partition(markers[1])[2].lstrip()
     form = model.call_format
     if not (tools and tools.usable) or model.answers_in_channels or form == INKLING:
-        return Beginning(text)
+        return BegunResponse(text)
     if tools.must_call and text.lstrip().startswith(form.first_triggers):
-        return Beginning("", text.lstrip())
+        return BegunResponse("", text.lstrip())
     before, marker, after = (text, "", "") if form.is_first else text.partition(form.start)
     is_quoted = before.strip() and request.answer_format and not tools.must_call
-    return Beginning(text) if is_quoted else Beginning(before, marker + after)
+    return BegunResponse(text) if is_quoted else BegunResponse(before, marker + after)
 
 
 def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int], *, is_chat: bool) -> str:

@@ -48,7 +48,7 @@ ACCESS: Mapping[str, ApiRole] = {
     "POST /api/show": ApiRole.GUEST,
     "GET /api/tags": ApiRole.GUEST,
     "GET /api/version": ApiRole.GUEST,
-    "DELETE /cache/{cache_id}": ApiRole.GUEST,
+    "DELETE /cache/chats/{cache_id}": ApiRole.GUEST,
     "POST /detokenize": ApiRole.GUEST,
     "POST /documents": ApiRole.GUEST,
     "GET /events": ApiRole.GUEST,

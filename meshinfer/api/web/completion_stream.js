@@ -16,7 +16,7 @@ const MOST_FAILED_REQUESTS = 3;
 const DISCARDED = "meshinfer.discarded.";
 const UNCACHED = "meshinfer.uncached.";
 // The storage notes each pending deletion under one of these prefixes and an id.
-const DELETION_PATHS = { [DISCARDED]: PATH, [UNCACHED]: "cache" };
+const DELETION_PATHS = { [DISCARDED]: PATH, [UNCACHED]: "cache/chats" };
 const DISCARD_MS = 5_000; // the interval between attempts at a deletion
 const discarding = new Set();
 

@@ -46,9 +46,11 @@ async def test_a_client_clears_only_its_own_chat(tmp_path: Path) -> None:
             await server.http("POST", "/v1/chat/completions", json={**ASK, "cache_id": "one"}, headers=headers)
             server.backend.cache.fill(node, salt=server.backend.requests[-1].cache_salt)
         for cache_id, status, first in (("x" * 65, 400, [MODEL]), ("two", 204, [MODEL]), ("one", 204, [])):
-            assert (await server.http("DELETE", f"/cache/{cache_id}", headers=ann)).status_code == status
+            assert (await server.http("DELETE", f"/cache/chats/{cache_id}", headers=ann)).status_code == status
             assert await cached(server) == [first, [MODEL], [MODEL]]
-        assert "A-Za-z0-9_-" in (await server.http("DELETE", "/cache/a.b", headers=ann)).json()["error"]["message"]
+        assert (
+            "A-Za-z0-9_-" in (await server.http("DELETE", "/cache/chats/a.b", headers=ann)).json()["error"]["message"]
+        )
 
 
 async def test_nodes_that_were_not_reached_are_named(tmp_path: Path) -> None:

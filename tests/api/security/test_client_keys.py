@@ -34,7 +34,7 @@ from tests.tools.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 OWNER = "the-owners-key"
 OPEN = {"GET /", "GET /docs", "GET /openapi.json", "GET /health", "GET /healthz", "GET /readyz"}
 FOR_CLIENTS = {
-    "DELETE /cache/{cache_id}",
+    "DELETE /cache/chats/{cache_id}",
     *(f"POST /v1/{path}" for path in ("chat/completions", "completions", "messages", "messages/count_tokens")),
     *(f"POST /api/{path}" for path in ("chat", "generate", "embed", "embeddings", "show")),
     *(f"POST {path}" for path in ("/v1/embeddings", "/v1/rerank", "/v2/rerank", "/tokenize", "/detokenize")),

@@ -329,15 +329,15 @@ def test_a_chat_that_becomes_private_leaves_the_disks_also_after_a_reload(node: 
         node.backend.cache.fill(NODE_IDS[1], salt=node.backend.requests[-1].cache_salt)
         assert store.size_bytes > others_bytes
         if is_reached:
-            with page.expect_response("**/cache/*"):
+            with page.expect_response("**/cache/chats/*"):
                 set_private(page, True)
             set_private(page, False)
             say(node, page, "two", "B")
         else:
-            with page.route("**/cache/*", lambda route: route.abort()):
+            with page.route("**/cache/chats/*", lambda route: route.abort()):
                 set_private(page, True)
                 expect(page.get_by_text("Its cache is being deleted")).to_be_visible()
-            with page.expect_response("**/cache/*"):
+            with page.expect_response("**/cache/chats/*"):
                 page.reload()
         assert store.size_bytes == others_bytes
 

@@ -390,9 +390,9 @@ def remove(
 def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
     found = get(mesh.url, mesh.api_key, "/stored")
     stored, missed = found["own"]["summary"], ""
-    if away := format_list(found.get("away", ())):  # an agent of release 0.10.0 sends neither field
+    if away := format_list(found["away"]):
         missed += f" {away} could not be asked, and may have data of yours. Repeat this when all laptops are present."
-    if hidden := found.get("hidden", {}).get("summary"):
+    if hidden := found["hidden"]["summary"]:
         missed += (
             f" This laptop hides {hidden} of yours from before its last `meshinfer join`. Repeat this once it has met "
             "a member of that mesh, or run `meshinfer leave --wipe`."
