@@ -12,7 +12,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from itertools import islice
+from itertools import batched, islice
 from typing import Protocol
 
 import trio
@@ -562,10 +562,14 @@ class DetachedRequests:
         await self._announce([Tombstone(handle_for(named), life_seconds, client_key_id)])
 
     async def _announce(self, tombstones: Sequence[Tombstone]) -> None:
-        view = self._view()
-        for tombstone in tombstones:
-            self._ledger.apply_tombstone(tombstone, None, view)
-        self._act()
+        # Deleting 10,000 responses at once would block the event loop for 2 s.
+        for index, group in enumerate(batched(tombstones, 256, strict=False)):
+            if index:
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            view = self._view()
+            for tombstone in group:
+                self._ledger.apply_tombstone(tombstone, None, view)
+            self._act()
 
     def is_deleted(self, named: str) -> bool:
         return self._ledger.tombstones.has_deleted(named)
