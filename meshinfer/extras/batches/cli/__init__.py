@@ -4,7 +4,7 @@ inputs, template, schema             the files, the prompt with its placeholders
 validation                           the other options, and the name of the output
 tables, *_table                      read the rows, and write them again with results
 header, cells                        a table's header, and a response as a cell
-csv_doubts, edge_rows                signs of wrongly split cells, and rows of units or totals
+csv_doubts, edge_rows                signs of wrongly split cells, and rows that are no data
 folder                               a folder's documents, or several files, as rows
 mesh                                 the agent, its model, and the request that all rows share
 preview                              show what will be sent, stop at a doubt, and try the first rows

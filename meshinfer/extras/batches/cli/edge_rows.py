@@ -1,4 +1,4 @@
-"""Finds the rows of a table that are no data: units below the header, and totals. Pure.
+"""Finds the rows of a table that are no data: units, further headers, totals and footnotes. Pure.
 
 A row is known to be totals if its label says so and its numbers add up. A longer label, which could be a name,
 also needs an empty cell. A last row with fewer signs is a doubt, also if notes without numbers follow it.
@@ -7,13 +7,14 @@ also needs an empty cell. A last row with fewer signs is a doubt, also if notes 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 
 from meshinfer.base.errors import BadInput
-from meshinfer.extras.batches.cli.tables import NumberedRow
+from meshinfer.base.units import format_list
+from meshinfer.extras.batches.cli.tables import NumberedRow, RowTable
 from meshinfer.extras.batches.cli.template import plain_name
 
 _NUMBER = re.compile(r"\W{0,4}\d[\d\s.,']{0,30}\W{0,4}")
@@ -30,29 +31,132 @@ _UNIT_CHARACTERS = 12
 """Maximum length of a unit, such as `[kWh/year]`. If it is raised, remarks such as `not measured yet` count too."""
 _COMPARED_ROWS = 5
 """Number of rows below a unit that must all hold a number. Raising it misses more units, because data has gaps."""
+_MOST_HEADERS = 3
+"""Number of rows that can go on with the header. Survey tools write two. Raising it suspects more rows of data."""
+_MOST_NOTES = 30
+"""Number of last rows that can be notes, and of rows that a doubt lists."""
+_IRREGULAR_SHARE = 0.2
+"""If more rows are nearly empty or follow a blank one, that is the table's habit, and no sign of a note."""
+_NOTE = re.compile(
+    r"[*†‡§©¹²³⁴-⁹※]+|[(\[]\w[)\]](?!\S)|\w[)/](?!\S)|copyright\b|(foot)?notes?$|sources?$"
+    r"|((data )?sources?|(foot)?notes?|n\.?b\.?|quellen?|anmerkung(en)?|hinweis|stand|fuentes?|notas?|fonte|bron"
+    r"|источник|примечание|注|出典|资料来源)( \d)? ?[:：]|(last updated|data as of|(generated|exported) (on|by|at))\b",
+    re.IGNORECASE,
+)
+"""The beginning of a footnote."""
 
 _Amounts = dict[tuple[int, str], float]
 """The numbers of a row, or their sums, for each column and each decimal mark with which they can be read."""
 
 
-def units_row(rows: Iterator[NumberedRow], name: str) -> dict[int, BadInput]:
-    """The doubt about the first row, under its number, if it has words where the next rows have numbers."""
-    first = [*islice(rows, 1 + _COMPARED_ROWS)]
-    if len(first) < 3:
-        return {}
-    (number, cells), *below = first
+def suspects_in(table: RowTable) -> tuple[list[int], dict[int, str]]:
+    """The numbers of the rows that are totals, and what other rows look like, by their numbers."""
+    totals, last = _totals_rows(table.rows())
+    headers = [*_header_rows(table.rows(), table.columns), *_later_headers(table.rows(), table.columns)]
+    kinds = {"notes": _note_rows(table.rows()), "totals": last, "units or a second header": headers}
+    return totals, {number: kind for kind, numbers in kinds.items() for number in numbers}
+
+
+def doubts_about(suspects: Mapping[int, str], name: str) -> Iterator[BadInput]:
+    """One doubt for each kind of row among `suspects`."""
+    for kind in dict.fromkeys(suspects.values()):
+        numbers = [str(number) for number, own in suspects.items() if own == kind]
+        listed = format_list([*numbers[:_MOST_NOTES], *["others"] * (len(numbers) > _MOST_NOTES)])
+        rows, look, them = ("rows", "look", "them") if len(numbers) > 1 else ("row", "looks", "it")
+        options = " ".join(f"--skip-row {number}" for number in numbers[:_MOST_NOTES])
+        what = f"{rows} {listed} of {name} {look} like {kind}, and would be sent as data"
+        yield BadInput(what, do=f"leave {them} out with {options}")
+
+
+def _header_rows(rows: Iterator[NumberedRow], columns: Sequence[str]) -> list[int]:
+    """The first rows, if they go on with the header."""
+    first = [*islice(rows, _MOST_HEADERS + _COMPARED_ROWS)]
+    for count in range(1, min(_MOST_HEADERS, len(first) - 2) + 1):
+        above, below = first[:count], [cells for _, cells in first[count : count + _COMPARED_ROWS]]
+        # Rows that share a text are data without values.
+        texts = [(at, cell) for _, cells in above for at, cell in enumerate(cells) if at and cell.strip()]
+        if len({*texts}) < len(texts):
+            break
+        if all(_has_units(cells, below) or _divides(cells, columns, below) for _, cells in above):
+            return [number for number, _ in above]
+    return []
+
+
+def _has_units(cells: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Whether a row has words where the next rows have numbers."""
     filled = {column: cell.strip() for column, cell in enumerate(cells) if cell.strip()}
     filled = {column: cell for column, cell in filled.items() if not _MISSING.fullmatch(cell)} or filled
-    above_numbers = sum(all(_NUMBER.fullmatch(row[column]) for _, row in below) for column in filled)
+    above_numbers = sum(all(_NUMBER.fullmatch(row[column]) for row in below) for column in filled)
     are_units = 2 * above_numbers >= len(filled) > 0 and max(map(len, filled.values())) <= _UNIT_CHARACTERS
-    if any(map(_NUMBER.fullmatch, filled.values())) or not (are_units or above_numbers > 1):
-        return {}
-    return _doubt(number, name, "units or a second header")
+    return not any(map(_NUMBER.fullmatch, filled.values())) and (are_units or above_numbers > 1)
 
 
-def totals_rows(rows: Iterator[NumberedRow], name: str) -> tuple[list[int], dict[int, BadInput]]:
-    """The numbers of the rows that are totals or subtotals, and the doubts about the last rows by their numbers."""
-    found, count, doubts = list[int](), 0, dict[int, BadInput]()
+def _divides(cells: Sequence[str], columns: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Whether a row names the columns below a merged name, and has nothing of its own below a plain name."""
+    names, own = [*map(plain_name, columns)], [*map(plain_name, cells)]
+    merged = [at for at in range(1, len(names)) if names[at] in ("", names[at - 1]) and any(row[at] for row in below)]
+    is_named = any(names) and bool(merged) and all(own[at] not in ("", own[at - 1]) for at in merged)
+    return is_named and any(own[at] in ("", name) and all(row[at] for row in below) for at, name in enumerate(names))
+
+
+def _later_headers(rows: Iterator[NumberedRow], columns: Sequence[str]) -> Iterator[int]:
+    """The rows that repeat the header, as in joined files, or that begin another table after a blank row."""
+    names = [name.strip().casefold() for name in columns]
+    numeric = {*range(len(names))}
+    previous = gaps = 0
+    is_apart = False
+    for count, (number, cells) in enumerate(rows):
+        own = [cell.strip().casefold() for cell in cells]
+        filled = [at for at, cell in enumerate(own) if cell]
+        gaps += (has_gap := bool(count) and number > previous + 1)
+        previous, is_apart = number, is_apart or (has_gap and 2 * gaps <= count)
+        if len(filled) < 2:  # a title may stand between the blank row and the header
+            continue
+        words = {at for at in numeric.intersection(filled) if not (own[at][-1].isdigit() or _NUMBER.fullmatch(own[at]))}
+        words = {at for at in words if not _MISSING.fullmatch(own[at])}
+        is_repeated = sum(own[at] == names[at] for at in filled) > max(1, len(filled) / 2)
+        if (is_repeated or (is_apart and words)) and not any(
+            _NUMBER.fullmatch(own[at]) and own[at] != names[at] for at in filled
+        ):
+            yield number
+        else:
+            numeric -= words
+        is_apart = False
+
+
+def _note_rows(rows: Iterator[NumberedRow]) -> list[int]:
+    """The last rows, if they are nearly empty and differ from the data above. A list may also be unfinished."""
+    tail: list[tuple[int, bool, Sequence[str]]] = []
+    longest, filled = Counter[int](), Counter[int]()
+    count = previous = irregular = 0
+    for number, cells in rows:
+        texts = [*dict.fromkeys(filter(None, map(str.strip, cells)))]  # a merged cell's text is in each of its columns
+        has_gap, previous = bool(previous) and number > previous + 1, number
+        is_short = len(texts) <= max(1, len(cells) // 3) or (len(texts) == 2 < len(cells) and _NOTE.fullmatch(texts[0]))
+        tail.append((number, has_gap, cells))
+        while len(tail) > (_MOST_NOTES if is_short else 0):
+            _, was_apart, data = tail.pop(0)
+            count, irregular = count + 1, irregular + (was_apart or bool(is_short) or bool(tail))
+            for at, cell in enumerate(data):
+                filled[at] += bool(cell.strip())
+                longest[at] = max(longest[at], len(cell))
+    is_regular = count > 1 and irregular <= _IRREGULAR_SHARE * count
+    for index, (_, has_gap, cells) in enumerate(tail):
+        if not (found := [(at, cell.strip()) for at, cell in enumerate(cells) if cell.strip()]):
+            continue
+        at, text = found[0]
+        is_marked, is_phrase = bool(_NOTE.match(text)), len(text.split()) > 2
+        is_unlike = len(cells) > 1 and is_phrase and (has_gap or len(text) > 2 * longest[at] + _UNIT_CHARACTERS)
+        if (is_marked and has_gap and (count or index) > 1) or (is_regular and (is_marked or is_unlike)):
+            return [number for number, _, _ in tail[index:]]
+        if is_regular and is_phrase and at and filled[0] == count >= _COMPARED_ROWS and len(tail) > 2:
+            return [number for number, _, _ in tail]  # remarks that are scattered below the table
+    return []
+
+
+def _totals_rows(rows: Iterator[NumberedRow]) -> tuple[list[int], list[int]]:
+    """The numbers of the rows that are totals or subtotals, and those of the last rows that may be."""
+    found, count, doubts = list[int](), 0, list[int]()
     whole: _Amounts = defaultdict(float)
     section: _Amounts = defaultdict(float)
     above: Sequence[str] = ()
@@ -71,17 +175,12 @@ def totals_rows(rows: Iterator[NumberedRow], name: str) -> tuple[list[int], dict
             section.clear()
             continue
         if count > 1 and len(cells) > 1 and (is_exact or adds_up + is_labelled + has_gap > 1):
-            doubts |= _doubt(number, name, "totals")
+            doubts.append(number)
         count, above = count + 1, cells
         for key, value in amounts.items():
             whole[key] += value
             section[key] += value
     return found, doubts
-
-
-def _doubt(number: int, name: str, kind: str) -> dict[int, BadInput]:
-    what = f"row {number} of {name} looks like {kind}, and would be sent as data"
-    return {number: BadInput(what, do=f"leave it out with --skip-row {number}")}
 
 
 def _amounts(cells: Sequence[str]) -> _Amounts:

@@ -18,7 +18,7 @@ from meshinfer.cli.agent_client import NoAgent, post_and_wait
 from meshinfer.cli.confirmation import ask
 from meshinfer.cli.output.terminal import err, out, print_json, printable, warn
 from meshinfer.extras.batches.cli.cells import cell_text
-from meshinfer.extras.batches.cli.edge_rows import totals_rows, units_row
+from meshinfer.extras.batches.cli.edge_rows import doubts_about, suspects_in
 from meshinfer.extras.batches.cli.jobs import TableJob
 from meshinfer.extras.batches.cli.results import result_of
 from meshinfer.extras.batches.cli.submission import BatchApi, request_body
@@ -49,18 +49,20 @@ def checked_table(job: TableJob, doubts: list[BadInput]) -> TableJob:
         settle(doubts, goes_on=True)  # a wrong encoding also changes the columns' names
         raise
     used = [*filter(template.uses, range(len(table.columns)))]
-    totals, suspects = totals_rows(table.rows(), job.name)
-    suspects |= units_row(table.rows(), job.name)
+    totals, suspects = suspects_in(table)
     if totals:
         listed = format_list([*map(str, totals[:_LISTED_ROWS]), *["others"] * (len(totals) > _LISTED_ROWS)])
         warn(f"The totals in row{'s' * (len(totals) > 1)} {listed} of {job.name} are not sent.")
     skipped, unmet, empty = {*totals, *job.skipped_rows}, set(job.skipped_rows), used
     doubts += (*table.doubts, *template.doubts)
+    sent: dict[int, str] = {}
     for number, cells in table.rows():
         unmet.discard(number)
         if number not in skipped:
             empty = [column for column in empty if not cells[column].strip()]
-            doubts += [suspects[number]] if number in suspects and template.fill(cells) is not None else []
+            if number in suspects and template.fill(cells) is not None:
+                sent[number] = suspects[number]
+    doubts += doubts_about(sent, job.name)
     if unmet:
         raise BadInput(f"row {min(unmet)} of {job.name} is empty, or not below the header", do="check --skip-row")
     uncomputed = table.uncomputed_in(used, skipped) if isinstance(table, WorkbookTable) else []

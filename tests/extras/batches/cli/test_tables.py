@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+import re
 from dataclasses import asdict, replace
 from itertools import repeat
 from pathlib import Path
@@ -264,7 +265,7 @@ def test_a_wrong_placeholder_is_explained(prompt: str, said: str):
         ("a;1.000,5 b;2 Summe:;1.002,50", "{name}", (4,), ""),
         ("a;4 b;-1 Subtotal;3 c;5 d;1 Subtotal;6 Total;$9", "{n}", (4, 7, 8), ""),
         ("a;1 b;2 Total;4", "{name}", (), "row 4 of in.csv looks like totals"),
-        ("a;1 b;2 Total;4 Source:shop;", "{name}", (), "row 4 of in.csv looks like totals"),
+        ("a;1 b;2 Total;4 Shop;", "{name}", (), "row 4 of in.csv looks like totals"),
         ("a;1 b;2 ;3", "{n}", (), "looks like totals"),
         ("a;1 Total;7 b;2", "{name}", (), ""),
         ("a;1 b;2 Total-Oil;3 c;4", "{name}", (), ""),
@@ -276,6 +277,39 @@ def test_totals_are_skipped_if_they_add_up(tmp_path: Path, rows: str, prompt: st
     job = TableJob(str(tmp_path), "in.csv", "", "utf-8", True, prompt, (), False, "")
     assert checked_table(job, doubts := list[BadInput]()).skipped_rows == skipped
     assert [said in str(each) for each in doubts] == [True] * bool(said)
+
+
+PEOPLE = "name,town,age\nAnna,Bonn,31\nBen,Kiel,45\nCleo,Ulm,27\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "numbers"),
+    [
+        (PEOPLE + "Source: the register,,", "5"),
+        (PEOPLE + "\nAges are those of last May.,,\n*,estimated,", "6 7"),
+        (PEOPLE + "All ages were taken from the register in May.,,", "5"),
+        ("review\ngood\nbad\n\nNote: two are missing", "5"),
+        (PEOPLE + PEOPLE, "5"),
+        (PEOPLE + "\nPets,,\npet,owner,weight\nRex,Anna,9", "7"),
+        ("name,sales,\n,2025,2026\nAnna,1,2\nBen,3,4", "2"),
+        ("name,address,address\nname,town,street\nAnna,Bonn,Ring\nBen,Kiel,Quay", "2"),
+        ("q1,q2\nYour age?,Your rent?\nid_age,id_rent\n31,900\n45,700", "2 3"),
+        (PEOPLE + "Dan van der Berg,,\nEve,,", ""),
+        (PEOPLE + "\nDan,Jena,unknown", ""),
+        ("review,label\ngood,1\nbad,0\nnot good at all,", ""),
+        ("review,label\ngood,1\nbad,\nfine,\n*** would buy it again,", ""),
+        ("word\nname\nword\nNote: a word", ""),
+        ("name,n,m\nAnna,**,**\nBen,**,**\nCleo,1,2\nDan,3,4", ""),
+    ],
+)
+def test_footnotes_and_further_headers_are_a_doubt(tmp_path: Path, text: str, numbers: str):
+    (tmp_path / COPY_NAME).write_text(text, encoding="utf-8")
+    job = TableJob(str(tmp_path), "in.csv", "", "utf-8", True, "{#1}" + "{#2}" * ("," in text), (), False, "")
+    job = replace(job, layout=TableLayout(header_row=1))
+    assert checked_table(job, doubts := list[BadInput]()).skipped_rows == ()
+    assert re.findall(r"--skip-row (\d+)", " ".join(map(str, doubts))) == numbers.split()
+    checked_table(replace(job, skipped_rows=tuple(map(int, numbers.split()))), doubts := list[BadInput]())
+    assert not doubts
 
 
 @pytest.mark.parametrize(
