@@ -155,8 +155,16 @@ def test_a_strike_is_marked_wherever_it_stands(name: str):
 
 @pytest.mark.parametrize(
     ("drawn", "is_named"),
-    [("20 473.5 m 500 473.5 l S", True), ("72 468 m 125 468 l S", False), (".8 G 12 w 72 474 m 125 474 l S", False)],
-    ids=["long line", "underline", "bar"],
+    [
+        ("20 473.5 m 500 473.5 l S", True),
+        ("72 468 m 125 468 l S", False),
+        (".8 G 12 w 72 474 m 125 474 l S", False),
+        ("70 470 m 90 490 105 458 127 478 c S", True),
+        ("70 468 m 82 480 l 94 468 l 106 480 l 118 468 l S", True),
+        ("70 470 m 90 490 105 458 127 478 c 127 479 l 105 459 90 491 70 471 c f", True),
+        ("62 474 m 62 492 135 492 135 474 c 135 456 62 456 62 474 c S", False),
+    ],
+    ids=["long line", "underline", "bar", "curve", "zigzag", "filled stroke", "ring"],
 )
 def test_another_line_through_text_is_named(drawn: str, is_named: bool):
     found = read(pdf(RENT + drawn), "a.pdf", with_pictures=False)

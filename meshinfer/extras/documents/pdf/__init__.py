@@ -1,9 +1,13 @@
-"""Reads PDF files, which have positioned glyphs but no words, columns or tables.
+"""Reads PDF files, which have positioned glyphs but no words, columns or tables. Start with `pages.py`.
 
-`pages` opens the file with PDFium, and `glyphs` turns a page's characters into words, with the help of `graphics`.
-`columns` puts them into reading
-order, and `lines` writes them as text, with `tables` for cells and `right_to_left` for Arabic and Hebrew.
+pages                      opens the file with PDFium, and collects the notices
+glyphs, graphics, words    a page's characters as words, and its rules
+columns                    the reading order
+lines, right_to_left       the text, also in Arabic and Hebrew
+frames, framed, grids      tables whose cells are drawn
+spaced, extents, headers   tables whose cells only stand apart
+tables, doubts             columns and rows, and the signs that they are wrong
 
 The layout is our own, because those of liteparse, anydoc and pdf_oxide move cells of borderless tables into other columns
-and scramble right-to-left text.
+and scramble right-to-left text. pdfplumber and Camelot read fewer tables of the ICDAR 2013 competition rightly.
 """

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, groupby, pairwise
 from statistics import median
 
-from meshinfer.extras.documents.pdf.words import CJK, Row, Word, gap_ems, right_edge, rows_of
+from meshinfer.extras.documents.pdf.words import CJK, Row, Word, cells_of, gap_ems, right_edge, rows_of
 
 _GUTTER_EMS = 0.7
 """The narrowest gutter. LaTeX's has 0.83 at 12 points."""
@@ -82,7 +82,7 @@ def _section_with_columns(rows: Sequence[Row], start: int, end: int, middle: flo
                 len(side) >= _LONG_ROWS and _is_prose(side) for side in map(rows_of, sides)
             ):
                 return first, last
-        elif last - first >= 3 and _are_columns(*sides):
+        elif last - first >= 3 and _are_columns(*sides) and not (len(cuts) > 2 and _is_row(*sides)):
             return first, last
     return None
 
@@ -116,6 +116,16 @@ def _are_columns(first: Sequence[Word], second: Sequence[Word]) -> bool:
     if any(len(side) >= max(_LONG_ROWS, 3 * shorter) and _is_prose(side) for side in sides):
         return True  # notes in the margin
     return any(map(_is_prose, sides)) and all(_terms_per_row(side) >= 3 for side in sides)
+
+
+def _is_row(*sides: Sequence[Word]) -> bool:
+    """Whether a short section is a row of a table with long texts: it has further cells beside them."""
+    rows = [*map(rows_of, sides)]
+    return (
+        max(map(len, rows)) < _LONG_ROWS
+        and any(len(cells_of(row)) > 1 for row in chain(*rows))
+        and not _are_tables(*rows)
+    )
 
 
 def _are_tables(*sides: Sequence[Row]) -> bool:

@@ -14,7 +14,7 @@ import numpy as np
 import pypdfium2.raw as pdfium
 from numpy.typing import NDArray
 
-from meshinfer.extras.documents.pdf.graphics import Box, Rule, address_of, clusters_of
+from meshinfer.extras.documents.pdf.graphics import Box, Graphics, Rule, address_of, clusters_of
 from meshinfer.extras.documents.pdf.right_to_left import RIGHT_TO_LEFT, joined_glyphs
 from meshinfer.extras.documents.pdf.words import CJK, Word, gap_ems
 from meshinfer.extras.documents.symbols import PRIVATE, symbol_of
@@ -25,6 +25,8 @@ _GAP_EMS = 0.5
 """A gap of this width ends a word even without a space. Letter spacing in headings is narrower."""
 _STEP_DEGREES = 15
 """Directions are rounded to this step, so that the text layer of a skewed scan stays together."""
+_CURVE_STEPS = 1000
+"""The most places along a curve that are compared with characters. They are a point apart on a shorter curve."""
 _BLANKS = [code for code in range(0x3001) if chr(code).isspace()]
 _UNMAPPED = re.compile("[\0\1\3-\x08\x0e-\x1f\x7f-\x9f\ud800-\uf8ff\ufffd-\uffff]")
 _HYPHENS = str.maketrans("\2\xad", "--")
@@ -39,12 +41,12 @@ def turned(x: Any, y: Any, radians: Any) -> tuple[Any, Any]:
     return x * cosine + y * sine, x * sine - y * cosine
 
 
-def words_of(page: Any, text_page: Any, rules: Sequence[Rule]) -> tuple[dict[int, list[Word]], bool]:
-    """The words in the visible area of a page. Those that one of the `rules` strikes out stand between `~~`.
+def words_of(page: Any, text_page: Any, graphics: Graphics) -> tuple[dict[int, list[Word]], bool]:
+    """The words in the visible area of a page. Those that a rule strikes out stand between `~~`.
 
     Returns:
         The words for each direction of text, in degrees anticlockwise. The direction with the most text is first.
-        Also whether a rule crosses text that is not marked, and may be struck out.
+        Also whether a rule or a curve crosses text that is not marked, and may be struck out.
     """
     count = pdfium.FPDFText_CountChars(text_page)
     if count <= 0:
@@ -88,12 +90,15 @@ def words_of(page: Any, text_page: Any, rules: Sequence[Rule]) -> tuple[dict[int
     is_alone = _matches(RIGHT_TO_LEFT, text)
     continues = is_ink[1:] & is_ink[:-1] & ~is_alone[1:] & ~is_alone[:-1] & (degrees[1:] == degrees[:-1])
     is_struck, is_crossed = np.zeros((2, count), bool)
-    for direction in np.unique(degrees[is_ink]) if rules else ():
+    for direction in np.unique(degrees[is_ink]) if graphics.rules or graphics.curves else ():
         at = np.flatnonzero(is_ink & (degrees == direction))
-        is_struck[at], is_crossed[at] = _strikes(rules, direction, left[at], right[at], baseline[at], sizes[at])
+        place = direction, left[at], right[at], baseline[at], sizes[at]
+        is_struck[at], is_crossed[at] = _strikes(graphics.rules, *place)
+        is_crossed[at] |= _under_curves(graphics.curves, *place)
     continues &= is_struck[1:] == is_struck[:-1]
     is_next = (np.abs(np.diff(baseline)) < 0.15 * sizes[1:]) & (np.diff(left) > -0.8 * sizes[1:])
     continues &= (is_next & (left[1:] - right[:-1] < _GAP_EMS * sizes[1:])) | is_mark[1:] | (is_mark[:-1] & is_next)
+    continues &= ~_begins_cell(continues, is_ink, start, (left[1:] - right[:-1]) / sizes[1:])
     firsts = np.flatnonzero(is_ink & np.insert(~continues, 0, True))
     lasts = np.flatnonzero(is_ink & np.append(~continues, True))
     if not firsts.size:
@@ -122,6 +127,14 @@ def words_of(page: Any, text_page: Any, rules: Sequence[Rule]) -> tuple[dict[int
             found[direction] = joined_glyphs(words, spaces)
     ordered = sorted(found.items(), key=lambda each: -sum(len(word.text) for word in each[1]))
     return dict(ordered), bool((is_crossed & ~is_marked).any())
+
+
+def _begins_cell(continues: _Flags, is_ink: _Flags, start: _Numbers, gaps_ems: _Numbers) -> _Flags:
+    """Where a full cell meets the next one: the glyphs' spacing jumps, at a place where several other words begin."""
+    gaps = np.pad(np.abs(np.where(continues, gaps_ems, 0)), 1)
+    is_jump = (gaps[1:-1] > 0.05) & (gaps[1:-1] > 4 * np.maximum(gaps[:-2], gaps[2:]))
+    starts = np.sort(start[is_ink & np.insert(~continues, 0, True)])
+    return is_jump & (np.searchsorted(starts, start[1:] + 0.01) - np.searchsorted(starts, start[1:] - 0.01) > 2)
 
 
 def _font_name(text_page: Any, index: int) -> str:
@@ -157,7 +170,7 @@ def _strikes(
     A strike runs level through the middle of its text, and ends with it. A longer rule may belong to a table or a chart.
     """
     is_struck, is_crossed = np.zeros((2, len(left)), bool)
-    ends = np.array(rules).T
+    ends = np.array(rules).reshape(-1, 4).T
     x, y = turned(ends[::2], ends[1::2], np.radians(degrees))
     lines = np.stack((x.min(axis=0), x.max(axis=0), y.mean(axis=0), np.ptp(y, axis=0)), axis=1)
     tops, bottoms = np.unique(np.stack((baseline - 0.6 * sizes, baseline - 0.15 * sizes)), axis=1)
@@ -174,6 +187,30 @@ def _strikes(
             if abs(left[hit].min() - begin) + abs(end - right[hit].max()) < sizes[hit].max():
                 is_struck |= hit
     return is_struck, is_crossed
+
+
+def _under_curves(
+    curves: Sequence[Sequence[Rule]],
+    degrees: float,
+    left: _Numbers,
+    right: _Numbers,
+    baseline: _Numbers,
+    sizes: _Numbers,
+) -> _Flags:
+    """The characters through whose middle a curve runs, if it does so for several. A ring around a word does not."""
+    found = np.zeros(len(left), bool)
+    tops, bottoms = baseline - 0.55 * sizes, baseline - 0.1 * sizes
+    for curve in curves:
+        ends = np.array(curve).T
+        x, y = turned(ends[::2], ends[1::2], np.radians(degrees))
+        near = np.flatnonzero((left < x.max()) & (x.min() < right) & (tops < y.max()) & (y.min() < bottoms))
+        if len(near) > 1:
+            along = np.insert(np.cumsum(np.hypot(x[1] - x[0], y[1] - y[0])), 0, 0)
+            steps = np.linspace(0, along[-1], min(int(along[-1]) + 2, _CURVE_STEPS))
+            x, y = (np.interp(steps, np.repeat(along, 2)[1:-1], each.T.ravel())[:, None] for each in (x, y))
+            hit = near[((left[near] < x) & (x < right[near]) & (tops[near] < y) & (y < bottoms[near])).any(axis=0)]
+            found[hit] |= len(hit) > 1
+    return found
 
 
 def _with_strikes(words: list[Word], is_struck: NDArray[np.bool_]) -> list[Word]:

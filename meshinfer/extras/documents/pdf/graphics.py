@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import compress, pairwise
 from typing import Any
 
 import numpy as np
@@ -29,6 +30,8 @@ _RULE_POINTS = 2.5
 _TICK_BOX_POINTS = (6, 18)
 _DRAWING_POINTS = 5000
 """Shapes with this area in all, and no text in them, are a chart or a drawing. That is 1 % of an A4 page."""
+_BEZIER = np.array([[math.comb(3, k) * (t / 6) ** k * (1 - t / 6) ** (3 - k) for k in range(4)] for t in range(1, 7)])
+"""The weights of a curve's control points at six places along it."""
 
 
 @dataclass(slots=True)
@@ -41,6 +44,12 @@ class Graphics:
     """Lines in any direction, which may strike text out."""
     shapes: list[Box] = field(default_factory=list[Box])
     """Visible paths that are not lines."""
+    sides: list[Rule] = field(default_factory=list[Rule])
+    """The level and upright sides of stroked shapes, such as a table's frame."""
+    curves: list[list[Rule]] = field(default_factory=list[list[Rule]])
+    """The slanted pieces of each curve or zigzag, which may cross text out."""
+    _shades: list[tuple[float, ...]] = field(default_factory=list[tuple[float, ...]])
+    """The box and the colour of each filled rectangle."""
     _segments: int = 0
 
     @classmethod
@@ -63,15 +72,43 @@ class Graphics:
     def _add_path(self, path: Any, to_page: Any) -> None:
         left, bottom, right, top = box = to_page.on_rect(*_bounds(path))
         self.path_count += 1
-        if (thickness := min(right - left, top - bottom)) < _RULE_POINTS:
+        x, y, thickness = (left + right) / 2, (bottom + top) / 2, min(right - left, top - bottom)
+        axis = (left, y, right, y) if right - left > top - bottom else (x, bottom, x, top)
+        self.sides += [axis] * (_RULE_POINTS <= thickness < _STRIKE_POINTS)  # also white ones, between shaded cells
+        if thickness < _RULE_POINTS:
             self.line_count += 1
-            x, y = (left + right) / 2, (bottom + top) / 2
-            self.rules.append((left, y, right, y) if right - left > top - bottom else (x, bottom, x, top))
-        elif self.path_count - self.line_count <= _MOST_PATHS and _is_visible(path):
+            self.rules.append(axis)
+        elif self.path_count - self.line_count <= _MOST_PATHS and any(paint := _paint_of(path)):
             self.shapes += [box] * (thickness >= _TICK_BOX_POINTS[0])
             if self._segments + (count := pdfium.FPDFPath_CountSegments(path)) <= _MOST_SEGMENTS:
                 self._segments += count
-                self.rules += _rules_in(path, count, _matrix(path, to_page))
+                matrix = _matrix(path, to_page)
+                pdfium.FPDFPageObj_GetStrokeWidth(path, width := ctypes.c_float())
+                for points in _parts_of(path, count, matrix):
+                    self._add_part(points, width.value * math.sqrt(_area_scale(matrix)), *paint)
+
+    def _add_part(self, points: Sequence[_Point], width: float, is_stroked: bool, colour: int) -> None:
+        lines = [(*a, *b) for a, b in pairwise(points) if a != b]
+        slanted = [line for line in lines if not _is_square(line)]
+        if rule := _rule_of(points, width):
+            self.rules.append(rule)
+        elif is_stroked:
+            self.sides += filter(_is_square, lines)
+        elif lines and not slanted and len(lines) <= 4 and len(self._shades) < _MOST_PATHS:
+            xs, ys = zip(*points, strict=True)
+            self._shades.append((min(xs), min(ys), max(xs), max(ys), colour))
+        if slanted and (width < _STRIKE_POINTS if is_stroked else _is_thin(lines)):
+            self.curves.append(slanted)
+
+    def shade_sides(self) -> list[Rule]:
+        """The sides of filled rectangles at which the colour changes. Word shades each line of a cell once more."""
+        left, bottom, right, top, colours = np.array(self._shades).reshape(-1, 5).T
+        found: list[Rule] = []
+        for a, b, c, d, colour in self._shades:
+            x, y = np.array([[a - 0.2, c + 0.2, *[(a + c) / 2] * 2], [*[(b + d) / 2] * 2, b - 0.2, d + 0.2]])[..., None]
+            goes_on = ((colours == colour) & (left < x) & (x < right) & (bottom < y) & (y < top)).any(axis=1)
+            found += compress([(a, b, a, d), (c, b, c, d), (a, b, c, b), (a, d, c, d)], np.ravel(~goes_on))
+        return found
 
     def has_drawing(self, points: Sequence[tuple[float, float]]) -> bool:
         """Whether there is a chart, or printed check boxes. A shape around one of the words' `points` is only a frame."""
@@ -91,26 +128,46 @@ def _area_scale(matrix: Any) -> float:
     return abs(matrix.a * matrix.d - matrix.b * matrix.c)
 
 
-def _rules_in(path: Any, count: int, matrix: Any) -> Iterator[Rule]:
-    """The lines and thin rectangles of a path that is slanted, thick, or has several of them. A curved path has none."""
+def _parts_of(path: Any, count: int, matrix: Any) -> list[list[_Point]]:
+    """The points of each part of a path. A Bézier curve becomes short straight lines."""
     parts: list[list[_Point]] = []
-    x, y, width = ctypes.c_float(), ctypes.c_float(), ctypes.c_float()
+    controls: list[_Point] = []
+    x, y = ctypes.c_float(), ctypes.c_float()
     for index in range(count):
         kind = pdfium.FPDFPathSegment_GetType(segment := pdfium.FPDFPath_GetPathSegment(path, index))
-        if kind == pdfium.FPDF_SEGMENT_BEZIERTO:
-            return
         if kind == pdfium.FPDF_SEGMENT_MOVETO or not parts:
             parts.append([])
         pdfium.FPDFPathSegment_GetPoint(segment, x, y)
-        parts[-1].append(matrix.on_point(x.value, y.value))
-    pdfium.FPDFPageObj_GetStrokeWidth(path, width)
-    for points in ([*dict.fromkeys(part)] for part in parts):
-        if len(points) == 2 and width.value * math.sqrt(_area_scale(matrix)) < _STRIKE_POINTS:
-            yield (*points[0], *points[1])
-        elif len(points) == 4:
-            a, b, c, d = sorted(points, key=lambda point: math.dist(point, points[0]))
-            if max(math.dist(a, b), math.dist(c, d)) < min(_STRIKE_POINTS, math.dist(a, c) / 4):
-                yield (a[0] + b[0]) / 2, (a[1] + b[1]) / 2, (c[0] + d[0]) / 2, (c[1] + d[1]) / 2
+        point = matrix.on_point(x.value, y.value)
+        if kind != pdfium.FPDF_SEGMENT_BEZIERTO or not parts[-1]:
+            parts[-1].append(point)
+        elif len(controls := [*controls, point]) == 3:
+            parts[-1] += map(tuple, (_BEZIER @ [parts[-1][-1], *controls]).tolist())
+            controls = []
+    return parts
+
+
+def _rule_of(points: Sequence[_Point], width: float) -> Rule | None:
+    """The rule that a part of a path is, if it is one line or a thin rectangle."""
+    points = [*dict.fromkeys(points)]
+    if len(points) == 2 and width < _STRIKE_POINTS:
+        return (*points[0], *points[1])
+    if len(points) == 4:
+        a, b, c, d = sorted(points, key=lambda point: math.dist(point, points[0]))
+        if max(math.dist(a, b), math.dist(c, d)) < min(_STRIKE_POINTS, math.dist(a, c) / 4):
+            return (a[0] + b[0]) / 2, (a[1] + b[1]) / 2, (c[0] + d[0]) / 2, (c[1] + d[1]) / 2
+    return None
+
+
+def _is_square(line: Rule) -> bool:
+    return min(abs(line[0] - line[2]), abs(line[1] - line[3])) < 0.01
+
+
+def _is_thin(outline: Sequence[Rule]) -> bool:
+    """Whether a filled outline is as thin as a pen's stroke, which is how tablets save handwriting."""
+    closed = [*outline, (*outline[-1][2:], *outline[0][:2])]
+    double_area = abs(sum(a * d - b * c for a, b, c, d in closed))
+    return double_area < _STRIKE_POINTS * sum(math.dist(line[:2], line[2:]) for line in closed)
 
 
 def _bounds(page_object: Any) -> Box:
@@ -119,11 +176,13 @@ def _bounds(page_object: Any) -> Box:
     return left.value, bottom.value, right.value, top.value
 
 
-def _is_visible(path: Any) -> bool:
-    is_stroked, channels = ctypes.c_int(), [ctypes.c_uint() for _ in range(4)]
-    pdfium.FPDFPath_GetDrawMode(path, ctypes.c_int(), is_stroked)
+def _paint_of(path: Any) -> tuple[bool, int]:
+    """Whether a path is stroked, and the colour of its filling. That is 0 if it is white, or there is none."""
+    is_filled, is_stroked, channels = ctypes.c_int(), ctypes.c_int(), [ctypes.c_uint() for _ in range(4)]
+    pdfium.FPDFPath_GetDrawMode(path, is_filled, is_stroked)
     pdfium.FPDFPageObj_GetFillColor(path, *channels)
-    return bool(is_stroked.value) or min(each.value for each in channels[:3]) < 240
+    colour = bytes(each.value for each in channels)
+    return bool(is_stroked.value), int.from_bytes(colour) * (bool(is_filled.value) and min(colour[:3]) < 240)
 
 
 def clusters_of(page: Any) -> dict[int, tuple[int, Box]]:

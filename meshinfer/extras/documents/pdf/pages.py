@@ -25,11 +25,11 @@ from meshinfer.extras.documents.document import (
     protected,
     too_large,
 )
+from meshinfer.extras.documents.pdf.doubts import has_repeated_header
 from meshinfer.extras.documents.pdf.glyphs import turned, words_of
 from meshinfer.extras.documents.pdf.graphics import Graphics
 from meshinfer.extras.documents.pdf.lines import PageWriter
 from meshinfer.extras.documents.pdf.right_to_left import logical
-from meshinfer.extras.documents.pdf.tables import has_repeated_header
 from meshinfer.extras.documents.pdf.words import UNORDERED, Word
 from meshinfer.extras.documents.pictures import PAGE_SIDE, encoded
 
@@ -60,6 +60,7 @@ class _Page:
     has_pictures: bool = False
     has_crossed_text: bool = False
     has_joined_tables: bool = False
+    has_doubtful_table: bool = False
 
 
 def read_pdf(file: bytes, name: str) -> Extracted:
@@ -93,6 +94,9 @@ def read_pdf(file: bytes, name: str) -> Extracted:
         "Tables may stand side by side on {pages} of {name}, and the model gets them as one. Check their columns.": [
             label for label, page in pages.items() if page.has_joined_tables
         ],
+        "The rows or columns of a table on {pages} of {name} are unclear, so the model may get values in wrong places.": [
+            label for label, page in pages.items() if page.has_doubtful_table and not page.has_joined_tables
+        ],
     }
     notices = [notice.format(name=name, pages=format_labels(labels)) for notice, labels in findings.items() if labels]
     if pdf.count_attachments():
@@ -119,7 +123,7 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
     try:
         with closing(pdf[index]) as page, closing(page.get_textpage()) as text_page:
             graphics = Graphics.of(page)
-            directions, has_crossed_text = words_of(page, text_page, graphics.rules)
+            directions, has_crossed_text = words_of(page, text_page, graphics)
             directions = directions or {page.get_rotation(): []}
             direction = next(iter(directions))
             entries, comments = _annotations(pdf, page, math.radians(direction), directions[direction])
@@ -128,7 +132,8 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
             unreadable = letters.count("\ufffd") / max(1, len(letters))
             if unreadable > _GARBLED_SHARE:
                 return _Page("", needs_image=True)
-            text = "\n\n".join([*(writer.text_of(words) for words in directions.values() if words), *comments])
+            text, has_doubtful_table = _written(directions, graphics, writer)
+            text = "\n\n".join(filter(None, [text, *comments]))
             share = graphics.image_area / max(1.0, math.prod(page.get_size()))
             has_pictures = share >= _PICTURE_SHARE
             needs_image = (
@@ -146,19 +151,34 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
                 has_pictures or (bool(graphics.shapes) and graphics.has_drawing(_centres(directions))),
                 has_crossed_text,
                 has_repeated_header(text),
+                has_doubtful_table,
             )
     except pypdfium2.PdfiumError:
         return None
+
+
+def _written(directions: Mapping[int, Sequence[Word]], graphics: Graphics, writer: PageWriter) -> tuple[str, bool]:
+    """The text of a page, and whether one of its tables may be misread."""
+    texts, is_doubtful = list[str](), False
+    drawn = [np.array(each).reshape(-1, 2).T for each in (graphics.rules + graphics.sides, graphics.shade_sides())]
+    for direction, words in directions.items():
+        if not words:
+            continue
+        radians = math.radians(direction)
+        rules, shades = (np.stack(turned(x, y, radians), axis=1).reshape(-1, 4).tolist() for x, y in drawn)
+        text, tables = writer.write(words, rules, shades)
+        others = _centres({other: each for other, each in directions.items() if other != direction})
+        points = [turned(x, y, radians) for x, y in others] if tables else []
+        texts.append(text)
+        is_doubtful |= any(table.is_doubtful or table.is_near(points) for table in tables)
+    return "\n\n".join(texts), is_doubtful
 
 
 def _centres(directions: Mapping[int, Sequence[Word]]) -> list[tuple[float, float]]:
     """The centre of each word, in page coordinates. `turned` is its own inverse."""
     points: list[tuple[float, float]] = []
     for direction, words in directions.items():
-        x, y = (
-            np.array([(word.left + word.right) / 2 for word in words]),
-            np.array([word.baseline - 0.3 * word.size for word in words]),
-        )
+        x, y = np.array([word.centre for word in words]).reshape(-1, 2).T
         points += zip(*turned(x, y, math.radians(direction)), strict=True)
     return points
 

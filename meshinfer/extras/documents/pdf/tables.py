@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, pairwise
+from itertools import chain, groupby, pairwise
 
-from meshinfer.extras.documents.pdf.words import HALF_LINE_EMS, UNORDERED, Row, Word, pitch_ems, right_edge, split
+from meshinfer.extras.documents.pdf.doubts import NUMBER
+from meshinfer.extras.documents.pdf.words import (
+    HALF_LINE_EMS,
+    UNORDERED,
+    Row,
+    Word,
+    cells_of,
+    gap_ems,
+    has_overlap,
+    pitch_ems,
+    right_edge,
+    split,
+)
 
 Span = tuple[float, float]
 _Line = list[Row]
@@ -20,23 +31,6 @@ _ALIGNED_POINTS = 1.0
 _WRAP_EMS = 1.8
 """Lines that are further apart are not one wrapped cell. A line spacing of 1.5 gives 1.73."""
 _HEADER_LINES = 5
-_FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
-_NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3})?")
-
-
-def has_repeated_header(text: str) -> bool:
-    """Whether a Markdown table repeats a column's name, as tables do that stand side by side and are read as one.
-
-    Groups of numbers repeat their names too. So it must be the first column, or have a column of words in between.
-    """
-    for found in _FIRST_ROWS.finditer(text):
-        header, cells = (row.split(" | ") for row in found.groups())
-        for at, name in enumerate(header):
-            first = header.index(name)
-            is_apart = at - first > 1 and name[:1].isalpha() and name != header[at - 1]
-            if is_apart and (not first or any(cell[:3].isalpha() for cell in cells[first + 1 : at])):
-                return True
-    return False
 
 
 def span_of(cell: Row) -> Span:
@@ -49,10 +43,32 @@ def overlapped(cell: Row, columns: Sequence[Span]) -> list[int]:
 
 
 @dataclass(frozen=True, slots=True)
+class TableText:
+    """A table as it was read. The first row is its header."""
+
+    rows: Sequence[Sequence[str]]
+    words: Sequence[Word]
+    is_doubtful: bool = False
+
+    def is_near(self, points: Sequence[tuple[float, float]]) -> bool:
+        """Whether several points are in the table or just above it, as those of turned headers are."""
+        left, right, size = min(self.words).left, right_edge(self.words), self.words[0].size
+        top, bottom = (edge(word.baseline for word in self.words) for edge in (min, max))
+        return sum(left - 2 * size < x < right and top - 5 * size < y < bottom for x, y in points) > 1
+
+    def markdown(self) -> list[str]:
+        header, *body = ("| " + " | ".join(text.replace("|", r"\|") for text in row) + " |" for row in self.rows)
+        return [header, "|" + "---|" * len(self.rows[0]), *body]
+
+
+@dataclass(frozen=True, slots=True)
 class PageTable:
     columns: Sequence[Span]
     lines: Sequence[_Line]
     text: Callable[[Row], str]
+    rules: Sequence[float] = ()
+    """The heights of the rules across it, in order."""
+    has_header: bool = True
 
     @classmethod
     def of(
@@ -76,16 +92,30 @@ class PageTable:
             return None
         return cls(columns, [_placed(line, columns, is_loose) for line in lines], text)
 
-    def markdown(self) -> list[str]:
-        rows = (
+    def read(self) -> TableText:
+        rows = [
             [" ".join(map(self.text, filter(None, cell))) for cell in zip(*lines, strict=True)]
-            for lines in self._rows()
+            for lines in _with_centred_joined(self._rows())
+        ]
+        is_doubtful = any(self._is_mixed(cell, line) for line in self.lines for cell in line if cell)
+        return TableText(rows, [word for line in self.lines for word in chain(*line)], is_doubtful and len(rows) > 2)
+
+    def _is_mixed(self, cell: Row, line: _Line) -> bool:
+        """Whether a cell may hold parts of its neighbours."""
+        has_two_numbers = any(
+            gap_ems(a, b) > 0.45 and NUMBER.fullmatch(a.text) and NUMBER.fullmatch(b.text) for a, b in pairwise(cell)
         )
-        header, *body = ("| " + " | ".join(text.replace("|", r"\|") for text in row) + " |" for row in rows)
-        return [header, "|" + "---|" * len(self.columns), *body]
+        spans_columns = len(overlapped(cell, self.columns)) > 1 and any(line[1:])
+        return has_two_numbers or spans_columns or has_overlap(cell) or len(cells_of(cell, 2)) > 1
 
     def _rows(self) -> Iterator[Sequence[_Line]]:
         """Group the lines of wrapped cells. The content stream finishes such a cell before it begins the next."""
+        bands = [
+            [*band] for _, band in groupby(self.lines, lambda line: bisect_left(self.rules, max(line)[0].baseline))
+        ]
+        if len(bands) > 3 and all(map(self._may_be_row, bands)):
+            yield from bands
+            return
         orders = [[word.order for word in chain(*line) if word.order < UNORDERED] for line in self.lines]
         groups: list[list[_Line]] = []
         latest = -1
@@ -98,13 +128,23 @@ class PageTable:
             groups[-1].append(line)
             latest = max([latest, *orders[index]])
         for lines in groups:
-            is_header = lines is groups[0] and len(lines) <= _HEADER_LINES and len(groups) > 2
+            is_header = self.has_header and lines is groups[0] and len(lines) <= _HEADER_LINES and len(groups) > 2
             yield from [lines] if len(lines) == 1 or self._is_one_row(lines, is_header) else ([line] for line in lines)
 
+    def _may_be_row(self, lines: Sequence[_Line]) -> bool:
+        """Whether the lines between two rules have no sign of several rows."""
+        cells = [[*filter(None, cell)] for cell in zip(*lines, strict=True)]
+        is_heading = len(lines) > 1 and not any(lines[0][1:]) and not self._is_wrapped(cells[0], self.columns[0])
+        return not is_heading and all(map(self._has_one_number, cells)) and any(len(cell) == 1 for cell in cells)
+
     def _continues(self, above: Sequence[_Line], line: _Line) -> bool:
-        """Whether a line goes on with a row's first or last cell. The content stream does not show that."""
+        """Whether a line goes on with a row's first cell, its last, or all. The content stream does not show that."""
         if line[0] and not any(above[-1][1:]) and self.text(line[0])[0].islower():
             return self._is_wrapped([above[-1][0], line[0]], self.columns[0])
+        if all(line) and all(above[-1]) and all(self.text(cell)[0].islower() for cell in line):
+            pairs = zip(above[-1], line, strict=True)
+            is_named = bool(above[0][0]) and self.text(above[0][0])[0].isupper()
+            return is_named and len(above[-1][0]) > 2 and all(map(self._is_wrapped, pairs, self.columns, strict=True))
         *others, last = line
         before = None if any(others) else next((each[-1] for each in reversed(above) if each[-1]), None)
         return before is not None and self._is_wrapped([before, last], self.columns[-1])
@@ -122,7 +162,7 @@ class PageTable:
         return (has_single_line or runs_on) and all(map(self._is_wrapped, cells, self.columns, strict=False))
 
     def _has_one_number(self, lines: Sequence[Row]) -> bool:
-        return sum(bool(_NUMBER.fullmatch(self.text(line))) for line in lines) < 2
+        return sum(bool(NUMBER.fullmatch(self.text(line))) for line in lines) < 2
 
     def _is_wrapped(self, lines: Sequence[Row], column: Span) -> bool:
         """Whether each line was too full for the next one's first word."""
@@ -133,7 +173,21 @@ class PageTable:
         )
 
 
-def _free_spans(spans: Sequence[Span]) -> Iterator[Span]:
+def _with_centred_joined(rows: Iterator[Sequence[_Line]]) -> list[Sequence[_Line]]:
+    """Join a line that has only values to the two lines of their label, above and below it."""
+    found: list[Sequence[_Line]] = []
+    for row in rows:
+        found.append(row)
+        match found[-3:]:
+            case [[above], [line], [below]] if not (line[0] or any(above[1:]) or any(below[1:])):
+                if pitch_ems(above[0], below[0]) < _WRAP_EMS:
+                    found[-3:] = [[above, line, below]]
+            case _:
+                pass
+    return found
+
+
+def free_spans(spans: Sequence[Span]) -> Iterator[Span]:
     (_, edge), *others = sorted(spans)
     for left, right in others:
         if left > edge:
@@ -143,7 +197,7 @@ def _free_spans(spans: Sequence[Span]) -> Iterator[Span]:
 
 def _split_at_corridors(lines: Sequence[_Line], is_loose: _IsBorder) -> list[_Line]:
     """Split cells at loose gaps that no line of the table covers."""
-    corridors = [*_free_spans([span_of(piece) for cell in chain(*lines) for piece in split(cell, is_loose)])]
+    corridors = [*free_spans([span_of(piece) for cell in chain(*lines) for piece in split(cell, is_loose)])]
 
     def is_border(before: Word, after: Word) -> bool:
         return is_loose(before, after) and any(before.right <= a and b <= after.left for a, b in corridors)
@@ -155,7 +209,7 @@ def _columns_of(lines: Sequence[_Line]) -> list[Span]:
     """The extent of each column. Borders lie where no cell does, or between neighbours where few cells span them."""
     spans = [[*map(span_of, line)] for line in lines]
     lefts, rights = map(sorted, zip(*chain(*spans), strict=True))
-    borders = [(a + b) / 2 for a, b in _free_spans([*chain(*spans)])]
+    borders = [(a + b) / 2 for a, b in free_spans([*chain(*spans)])]
 
     def covering(x: float) -> int:
         return bisect_right(lefts, x) - bisect_right(rights, x)
@@ -185,7 +239,7 @@ def _with_headers_joined(columns: list[Span], lines: Sequence[_Line], text: Call
     for index, line in enumerate(lines):
         for cell in line:
             filled[at := _column_for(cell, columns)].append(index)
-            if index < _HEADER_LINES and _NUMBER.fullmatch(text(cell)):
+            if index < _HEADER_LINES and NUMBER.fullmatch(text(cell)):
                 with_numbers.add(at)
     headers = [at for at, own in enumerate(filled) if own and own[-1] < _HEADER_LINES and at not in with_numbers]
 

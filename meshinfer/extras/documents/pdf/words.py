@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -12,6 +13,8 @@ UNORDERED = 2**30
 """The `order` of form entries and annotations, which are not in the content stream."""
 HALF_LINE_EMS = 0.8
 """Rows that are nearer overlap, which happens where a table's cells are centred vertically."""
+CELL_GAP_EMS = 0.8
+"""A wider gap separates cells. A narrower one does so only at a rule, or where a table's other rows have a border."""
 _ROW_EMS = 0.45
 """Baselines nearer than this are one row. Those of vertically centred cells differ by half a line, which is 0.55."""
 
@@ -28,6 +31,10 @@ class Word(NamedTuple):
     """It ends with a space if one follows. Right-to-left text is in visual order, from left to right."""
     order: int
     """Its position in the page's content stream, which usually follows the reading order."""
+
+    @property
+    def centre(self) -> tuple[float, float]:
+        return (self.left + self.right) / 2, self.baseline - 0.3 * self.size
 
 
 Row = list[Word]
@@ -74,3 +81,15 @@ def split(words: Sequence[Word], is_border: Callable[[Word, Word], bool]) -> lis
         cells[-1].append(word)
         last = word if word.right > last.right else last
     return cells
+
+
+def cells_of(row: Row, least_ems: float = CELL_GAP_EMS) -> list[Row]:
+    return split(row, lambda before, after: gap_ems(before, after) > least_ems)
+
+
+def has_overlap(row: Row) -> bool:
+    """Whether two different words are printed over each other."""
+    return any(
+        gap_ems(a, b) < -0.3 and b.text.strip() not in a.text and min(len(a.text), len(b.text)) > 1
+        for a, b in pairwise(row)
+    )

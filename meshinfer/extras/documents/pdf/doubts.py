@@ -1,0 +1,68 @@
+"""Finds the signs that a table without drawn cells is misread. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+
+_Rows = Sequence[Sequence[str]]
+
+NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3})?")
+_YEAR = re.compile(r"\W*(19|20)\d\d(\W.*)?")
+_FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
+
+
+def has_repeated_header(text: str) -> bool:
+    """Whether a Markdown table repeats a column's name, as tables do that stand side by side and are read as one.
+
+    Groups of numbers repeat their names too. So it must be the first column, or have a column of words in between.
+    """
+    for found in _FIRST_ROWS.finditer(text):
+        header, cells = (row.split(" | ") for row in found.groups())
+        for at, name in enumerate(header):
+            first = header.index(name)
+            is_apart = at - first > 1 and name[:1].isalpha() and name != header[at - 1]
+            if is_apart and (not first or any(cell[:3].isalpha() for cell in cells[first + 1 : at])):
+                return True
+    return False
+
+
+def is_value(cell: str) -> bool:
+    """Whether a cell is a number, but not a year, which is usually the name of a column."""
+    return bool(NUMBER.fullmatch(cell)) and not _YEAR.fullmatch(cell)
+
+
+def has_values(cells: Sequence[str]) -> bool:
+    """Whether most cells after a row's label are values."""
+    filled = [*filter(None, cells[1:])]
+    return 2 * sum(map(is_value, filled)) > len(filled)
+
+
+def looks_misread(rows: _Rows) -> bool:
+    """Whether a table's text shows a fault. Two rows are too few to tell, and are often a letter's head."""
+    header, *body = rows
+    if len(body) < 2 or (len(header) == 2 and all(len(row[0]) < 2 for row in rows)):  # the latter is a list
+        return False
+    columns = [[*filter(None, column)] for column in zip(*body, strict=True)]
+    are_numbers = [2 * sum(map(bool, map(NUMBER.fullmatch, column))) > len(column) for column in columns]
+    names = [] if has_values(header) else header[1:]
+    second = [cell for cell, is_number in zip(body[0][1:], are_numbers[1:], strict=True) if is_number and cell]
+    half = len(header) // 2
+    return (
+        (len(header) > 2 and (not all(names) or len(set(names)) < len(names)))  # a nested or shifted header
+        or (bool(second) and all(re.search(r"[^\W\d]{3}|%\)|^%$", cell) for cell in second))  # a second header
+        or (half > 1 and are_numbers == [False, *[True] * (half - 1)] * 2)  # two tables side by side
+        or any(_is_rest_of(*pair, are_numbers) for pair in pairwise(rows))
+    )
+
+
+def _is_rest_of(above: Sequence[str], row: Sequence[str], are_numbers: Sequence[bool]) -> bool:
+    """Whether a row may be the rest of the one above it, whose cells are wrapped."""
+    if any(cell and other and is_number for cell, other, is_number in zip(row, above, are_numbers, strict=True)):
+        return False
+    if not row[0]:
+        return not any(map(NUMBER.fullmatch, row)) or not any(above[1:])
+    runs_on = all(cell[:1].islower() and " " in other for cell, other in zip(row, above, strict=True))
+    is_complete = all(row) and all(above) and not runs_on
+    return not is_complete and (row[0][0].islower() or row[0][0] == "(") and not above[0][:1].islower()

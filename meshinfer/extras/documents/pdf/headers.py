@@ -1,0 +1,73 @@
+"""Reads the header of a table that has rules above and below it, but none between its columns. Pure.
+
+The columns come from the body. A name above a short rule belongs to each column along that rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import chain
+
+from meshinfer.extras.documents.pdf.frames import Stretch
+from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, overlapped, span_of
+from meshinfer.extras.documents.pdf.words import Row, Word, split
+
+
+def with_header(
+    body: PageTable, lines: Sequence[list[Row]], levels: Sequence[Stretch], is_loose: Callable[[Word, Word], bool]
+) -> TableText | None:
+    """The table below the header's `lines`. None if a name has no column, or a column has two names side by side."""
+    columns, names = body.columns, [list[Row]() for _ in body.columns]
+    inner = [rule for rule in levels if lines[0][0][0].baseline < rule.at < lines[-1][0][0].baseline]
+    is_doubtful = False
+    for line in lines:
+        taken: set[int] = set()
+        for cell in line:
+            group = _group(cell, line, inner, columns)
+            for piece in [cell] if group else _pieces(cell, columns, is_loose):
+                own = group or _columns_for(piece, columns)
+                if taken.intersection(own):
+                    return None
+                taken.update(own)
+                is_doubtful |= len(own) > 1 and not group
+                for at in own:
+                    names[at].append(piece)
+    table = body.read()
+    header = [" ".join(map(body.text, pieces)) for pieces in names]
+    words = [*chain(*chain(*lines)), *table.words]
+    return replace(table, rows=[header, *table.rows], words=words, is_doubtful=table.is_doubtful or is_doubtful)
+
+
+def _middle(span: Span) -> float:
+    return (span[0] + span[1]) / 2
+
+
+def _group(cell: Row, line: Sequence[Row], rules: Sequence[Stretch], columns: Sequence[Span]) -> list[int]:
+    """The columns along the nearest rule below a cell. Several names on one rule must share it evenly."""
+    below = (rule for rule in rules if rule.at > cell[0].baseline and rule.start < _middle(span_of(cell)) < rule.end)
+    if not (rule := min(below, default=None)):
+        return []
+    along = [at for at, column in enumerate(columns) if rule.start < _middle(column) < rule.end]
+    names = [each for each in line if rule.start < _middle(span_of(each)) < rule.end]
+    along = along[len(along) % len(names) == 1 and along[0] == 0 :]  # the rows' labels belong to no group
+    width, rest = divmod(len(along), len(names))
+    group = along[names.index(cell) * width :][:width]
+    return group if not rest and set(overlapped(cell, columns)) <= set(group) else []
+
+
+def _pieces(cell: Row, columns: Sequence[Span], is_loose: Callable[[Word, Word], bool]) -> list[Row]:
+    """A cell's names, if narrow columns have brought several close together."""
+    if len(under := overlapped(cell, columns)) > 1:
+        for pieces in (split(cell, is_loose), [[word] for word in cell]):
+            if [_columns_for(piece, columns) for piece in pieces] == [[at] for at in under]:
+                return pieces
+    return [cell]
+
+
+def _columns_for(cell: Row, columns: Sequence[Span]) -> list[int]:
+    """The columns that a name mostly covers, or else the nearest. It may be centred over right-aligned numbers."""
+    left, right = span_of(cell)
+    overlaps = [min(right, end) - max(left, begin) for begin, end in columns]
+    best = max(overlaps)
+    return [at for at, overlap in enumerate(overlaps) if overlap >= min(best, best / 2)]

@@ -1,0 +1,220 @@
+"""Finds and reads the tables whose cells are not drawn. Pure.
+
+Wide gaps and upright rules divide a row into cells, and adjacent rows with several cells form a table.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
+from statistics import median
+
+from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_value, looks_misread
+from meshinfer.extras.documents.pdf.extents import extents_of
+from meshinfer.extras.documents.pdf.frames import Stretch
+from meshinfer.extras.documents.pdf.headers import with_header
+from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, free_spans, overlapped, span_of
+from meshinfer.extras.documents.pdf.words import (
+    CELL_GAP_EMS,
+    HALF_LINE_EMS,
+    Row,
+    Word,
+    cells_of,
+    gap_ems,
+    pitch_ems,
+    right_edge,
+    split,
+)
+
+WORD_GAP_EMS = 0.15
+"""A wider gap separates words, even without a space."""
+_TABLE_GAP_EMS = 4.0
+"""Rows that are further apart belong to different tables."""
+PARAGRAPH_EMS = 1.7
+"""Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
+_LIST_MARKER = re.compile(r"([^\w\s]|o|[(\[]?\w{1,3}[.)\]]|\d+(\.\d+)*\.|\[[ x]\]) ?")
+_CAPTION = re.compile(r"(tab|fig|exhibit)\w*\.? \w?[\d.:–-]+|(source|note)s?:", re.IGNORECASE)
+
+
+class SpacedRows:
+    """The rows of one region."""
+
+    def __init__(
+        self, rows: Sequence[Row], levels: Sequence[Stretch], uprights: Sequence[Stretch], text: Callable[[Row], str]
+    ) -> None:
+        self._levels, self._uprights, self._text = levels, uprights, text
+        gaps = [*map(_gaps, rows)]
+        self.pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False)]
+        self.space_ems = lower_quartile([gap for row in gaps for gap in row if gap < 0.7] or [0.25])
+        self.cells = [*map(self._cells, rows, gaps, strict=False)]
+        extents = extents_of(self._table_ranges(self.cells, self.pitches), self.cells, levels, text)
+        self._extents = {extent.start: extent for extent in extents}
+
+    def table_at(self, start: int, earlier: Sequence[Span]) -> tuple[TableText, Sequence[Span], int] | None:
+        """The table that begins in a row, its columns, and its end. `earlier` are the columns of the table before."""
+        if start not in self._extents:
+            return None
+        _, body, end = self._extents[start]
+        table = None
+        if found := start < body and self._placed(self.cells[body:end], ()):
+            table = with_header(replace(found, has_header=False), self.cells[start:body], self._levels, self._is_loose)
+        is_doubtful = False
+        if not (table and found):
+            if not (found := self._placed(self.cells[start:end], earlier)):
+                return None
+            table = found.read()
+            is_headless = any(map(is_value, table.rows[0][1:])) and found.columns is not earlier
+            is_doubtful = body > start + 1 or (is_headless and len(found.columns) > 2)
+            is_next = any(each.end == start for each in self._extents.values()) and self.pitches[start] < 3
+            is_doubtful |= is_next and len(earlier) == len(found.columns)  # one table may have been cut in two
+        is_doubtful |= self._has_stray_row(start, end, found.columns) or self._has_parted_rules(table, found.columns)
+        is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2) or looks_misread(table.rows)
+        return replace(table, is_doubtful=is_doubtful), found.columns, end
+
+    def _has_stray_row(self, start: int, end: int, columns: Sequence[Span]) -> bool:
+        """Whether the row above or below a table may belong to it: it has several cells, or stands above the values."""
+        reach_ems = max(2.5, 1.2 * median(self.pitches[start + 1 : end] or [0]))
+        for at, inner in ((start - 1, start), (end, end)):
+            if not 0 <= at < len(self.cells) or self.pitches[inner] > reach_ems:
+                continue
+            row = [*chain(*self.cells[at])]
+            is_tight = not _is_sentence(row, _gaps(row)) and len(row) < 4 * len(columns) and len(cells_of(row, 0.6)) > 1
+            has_cells = len(self.cells[at]) > 1 or (is_tight and not _LIST_MARKER.fullmatch(row[0].text))
+            is_above_values = at < start and self._extents[start].body == start and row[0].left > columns[0][1]
+            if (has_cells or is_above_values) and len(overlapped(row, columns)) >= min(2, len(columns) - 1):
+                return True
+        return False
+
+    def _has_parted_rules(self, table: TableText, columns: Sequence[Span]) -> bool:
+        """Whether rules end between two columns, where the labels of another table begin."""
+        top, bottom = (edge(word.baseline for word in table.words) for edge in (min, max))
+        rules = [rule for rule in self._levels if top < rule.at < bottom]
+        return any(
+            any(rule.start < columns[0][1] and columns[at - 1][0] < rule.end < columns[at][0] for rule in rules)
+            and any(
+                columns[at - 1][1] < rule.start < columns[at][1] and columns[at + 1][0] < rule.end for rule in rules
+            )
+            and not NUMBER.fullmatch(table.rows[-1][at])
+            for at in range(2, len(columns) - 1)
+        )
+
+    def _placed(self, rows: Sequence[list[Row]], earlier: Sequence[Span]) -> PageTable | None:
+        if not (table := PageTable.of(rows, earlier, self._is_loose, self._text)):
+            return None
+        first, last = (sum(table.columns[at]) / 2 for at in (0, -1))
+        return replace(table, rules=[rule.at for rule in self._levels if rule.start < first and last < rule.end])
+
+    def _cells(self, row: Row, gaps: Sequence[float]) -> list[Row]:
+        """Divide a row at upright rules, and at wide gaps."""
+        xs = [
+            rule.at
+            for rule in self._uprights
+            if rule.start < row[0].centre[1] < rule.end and rule.end - rule.start > 3 * row[0].size
+        ]
+        parts = (
+            split(row, lambda before, after: any(before.right - 1 < x < after.left + 1 for x in xs)) if xs else [row]
+        )
+        return [cell for part in parts for cell in self._spaced_cells(part, _gaps(part) if xs else gaps)]
+
+    def _spaced_cells(self, row: Row, gaps: Sequence[float]) -> list[Row]:
+        least = max(CELL_GAP_EMS, 1.6 * self.space_ems)
+        if max(gaps, default=0) <= least or _is_sentence(row, gaps):
+            return [row]
+        cells = split(row, lambda before, after: gap_ems(before, after) > least)
+        is_list_item = len(cells) == 2 and len(cells[0]) == 1 and max(gaps) < 3 and _LIST_MARKER.fullmatch(row[0].text)
+        is_caption = len(cells) == 2 and len(cells[1]) > 3 and _CAPTION.fullmatch(self._text(cells[0]))
+        return [row] if is_list_item or is_caption else cells
+
+    def _is_loose(self, before: Word, after: Word) -> bool:
+        """Whether a gap is wider than a space, as between the cells of a tight table."""
+        return gap_ems(before, after) > 1.25 * self.space_ems
+
+    def _begins_another(self, above: Sequence[list[Row]], row: Sequence[Row]) -> bool:
+        """Whether a row is a sentence, or a header with more columns, such as an invoice's below two addresses."""
+        if len(row) == 1:
+            return len(row[0]) > 3 and self._text(row[0]).endswith(".") and row[0][0].text[0].isupper()
+        if len(row) <= max(map(len, above)):
+            return False
+        spans = [*map(span_of, chain(*above))]
+        has_empty_corner = right_edge(row[0]) < min(spans)[0] and (
+            len(above) == 1 or has_values([*map(self._text, row)])
+        )
+        return len(row) > 1 + len([*free_spans(spans)]) + has_empty_corner
+
+    def _table_ranges(self, rows: Sequence[list[Row]], pitches: Sequence[float]) -> Iterator[tuple[int, int]]:
+        """The ranges of rows that may be tables. A row with one cell can belong to one, unless it crosses the columns."""
+
+        def fits(cell: Row, model: Sequence[Row]) -> bool:
+            columns = [*map(span_of, model)]
+            pieces = [cell] if _is_sentence(cell, _gaps(cell)) else split(cell, self._is_loose)
+            return all(len(overlapped(piece, columns)) < 2 for piece in pieces)
+
+        def belongs_to(cell: Row, model: Sequence[Row]) -> bool:
+            """Whether a row at a table's edge is a tight row or a line of a wrapped cell, and not a heading."""
+            orders = [word.order for each in model for word in each]
+            return min(orders) < cell[0].order < max(orders) or len(split(cell, self._is_loose)) >= max(3, len(model))
+
+        end = 0
+        for first, model in enumerate(rows):
+            if first < end or len(model) < 2:
+                continue
+            start, taken = first, end
+            while start > end and pitches[start] < PARAGRAPH_EMS and fits(above := rows[start - 1][0], model):
+                if not (belongs_to(above, model) or pitches[start] < HALF_LINE_EMS):
+                    break
+                start -= 1
+            last, end = model, first + 1
+            for index in range(first + 1, len(rows)):
+                cell, *others = rows[index]
+                if pitches[index] > _TABLE_GAP_EMS or not (others or fits(cell, last)):
+                    break
+                is_set_off = pitches[index] > max(PARAGRAPH_EMS, 1.3 * pitches[index - 1] * (index > first + 1))
+                if is_set_off and self._begins_another(rows[first:index], rows[index]):
+                    break
+                is_adjacent = end == index and pitches[index] < 1.5 * PARAGRAPH_EMS
+                if others:
+                    last, end = rows[index], index + 1
+                elif (
+                    is_adjacent
+                    and (cell[0].left > right_edge(last[0]) or pitches[index] < HALF_LINE_EMS or belongs_to(cell, last))
+                ) or (
+                    end == index > first + 1 and _is_in_step(cell, rows[index - 1][0], *pitches[index - 1 : index + 1])
+                ):
+                    end = index + 1
+            is_name = start > taken and len(model) == 2 and pitches[start] < 1.8 * PARAGRAPH_EMS
+            yield start - (is_name and _is_above_values(rows[start - 1][0], rows[start:end])), end
+
+
+def _is_in_step(cell: Row, above: Row, pitch_above: float, pitch: float) -> bool:
+    """Whether a lone cell below a table is the label of a row without values: it is set like the label above it."""
+    return abs(cell[0].left - above[0].left) < 0.5 and cell[0].size == above[0].size and abs(pitch - pitch_above) < 0.06
+
+
+def _is_above_values(cell: Row, rows: Sequence[list[Row]]) -> bool:
+    """Whether a lone cell above two columns is a header with an empty corner."""
+    pairs = [row for row in rows if len(row) == 2]
+    is_beside_labels = right_edge(word for label, _ in pairs for word in label) < cell[0].left
+    return (
+        len(pairs) > 1 and is_beside_labels and cell[0].left < right_edge(word for _, value in pairs for word in value)
+    )
+
+
+def _gaps(row: Row) -> list[float]:
+    return [gap for gap in map(gap_ems, row, row[1:], strict=False) if gap > WORD_GAP_EMS]
+
+
+def _is_sentence(row: Row, gaps: Sequence[float]) -> bool:
+    """Whether a row has the even gaps of justified text, and words rather than numbers."""
+    if len(gaps) < 3 or max(gaps) > 2.5:
+        return False
+    if max(gaps) < 1.1 * min(gaps):
+        return 2 * sum(word.text[0].isalpha() for word in row) > len(row)
+    return (
+        len(gaps) >= 5 and max(gaps) < 2.5 * median(gaps) and 2 * sum(word.text[0].islower() for word in row) > len(row)
+    )
+
+
+def lower_quartile(values: Sequence[float]) -> float:
+    return sorted(values)[len(values) // 4] if values else 0.0

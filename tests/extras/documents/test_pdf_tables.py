@@ -1,0 +1,116 @@
+"""A table in a PDF file is read rightly, or a notice names its page."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from tests.extras.documents.confined import read
+from tests.extras.documents.handmade import at, pdf
+from tests.extras.documents.sources import rows_in
+
+_Rows = Sequence[Sequence[str]]
+STAFF = (("Employee", "Days"), ("Anna", "12"), ("Ben", "7"), ("Cleo", "21"))
+STOCK = (("Product", "Stock"), ("Kettle", "340"), ("Toaster", "15"), ("Mixer", "88"))
+BOTH = [(*a, *b) for a, b in zip(STAFF, STOCK, strict=True)]
+SHOPS = (("", "Sales", "Costs"), ("North", "900", "700"), ("South", "800", "750"), ("East", "600", "300"))
+DONORS = (
+    ("Name", "Street"),
+    ("Anna", "Mill Lane"),
+    ("Matthew and Eliza", "Elm Road"),
+    ("Ben", "Quay"),
+    ("Cleo", "Ring"),
+)
+YEARS = (("Shop", "In", "Out", "In", "Out"), ("North", "1", "2", "3", "4"), ("South", "5", "6", "7", "8"))
+NESTED = (("Shop", "May In", "May Out", "June In", "June Out"), *YEARS[1:])
+XS = (50, 150, 250, 350, 450)
+
+
+def cells(rows: _Rows, xs: Sequence[float] = XS, ys: Sequence[float] = range(700, 0, -20)) -> str:
+    """Written row by row across the page, so that the order of the content says nothing."""
+    pairs = zip(ys, rows, strict=False)
+    return "".join(at(x, y, text) for y, row in pairs for x, text in zip(xs, row, strict=False) if text)
+
+
+def levels(left: float, right: float, *ys: float) -> str:
+    return "".join(f"{left} {y} m {right} {y} l S " for y in ys)
+
+
+def uprights(bottom: float, top: float, *xs: float) -> str:
+    return "".join(f"{x} {bottom} m {x} {top} l S " for x in xs)
+
+
+GROUPS = cells(YEARS) + at(200, 720, "May") + at(400, 720, "June")
+RIGHT: dict[str, tuple[str, _Rows]] = {
+    "two frames": (cells(BOTH) + "45 635 150 80 re S 245 635 150 80 re S", (*STAFF, *STOCK)),
+    "empty corner": (cells(SHOPS, ys=(700, 676, 660, 644)) + levels(50, 300, 693), SHOPS),
+    "one name": (cells([row[:2] for row in SHOPS]), [row[:2] for row in SHOPS]),
+    "full cell": (cells(DONORS, (50, 149)) + uprights(615, 715, 148), DONORS),
+    "only a label": (cells([*SHOPS, ["West"]]), (*SHOPS, ("West", "", ""))),
+    "two wrapped cells": (
+        cells(
+            [("Item", "Plan"), ("Rent of the", "It rises by one"), ("second flat", "percent"), ("Tax", "None")],
+            ys=(700, 680, 666, 646),
+        ),
+        (("Item", "Plan"), ("Rent of the second flat", "It rises by one percent"), ("Tax", "None")),
+    ),
+    "groups above short rules": (
+        GROUPS + levels(45, 480, 735, 695, 655) + levels(145, 280, 715) + levels(345, 480, 715),
+        NESTED,
+    ),
+    "merged names": (
+        GROUPS
+        + levels(45, 545, 735, 695, 675, 655)
+        + levels(145, 545, 715)
+        + uprights(655, 735, 45, 145, 345, 545)
+        + uprights(655, 715, 245, 445),
+        NESTED,
+    ),
+    "header above the frame": (
+        cells(STAFF) + levels(45, 245, 695, 675, 655, 635) + uprights(635, 695, 45, 145, 245),
+        STAFF,
+    ),
+    "no rules between rows": (cells(STAFF) + levels(45, 245, 715, 695, 635) + uprights(635, 715, 45, 145, 245), STAFF),
+    "merged label and amount": (
+        cells([("Town", "Shop", "Rent"), ("Bonn", "North", "900"), ("", "South", "")])
+        + levels(45, 345, 715, 695, 655)
+        + levels(145, 245, 675)
+        + uprights(655, 715, 45, 145, 245, 345),
+        (("Town", "Shop", "Rent"), ("Bonn", "North", "900"), ("Bonn", "South", "")),
+    ),
+    "shaded cells": (
+        ".8 g "
+        + "".join(f"{x} {y} 99 {height} re f " for x in (45, 145) for y, height in ((695, 19), (651, 43), (629, 21)))
+        + "0 g "
+        + cells([("Item", "State"), ("Kettle", "Sold"), ("Red", ""), ("Mixer", "Broken")], ys=(700, 678, 658, 634)),
+        (("Item", "State"), ("Kettle Red", "Sold"), ("Mixer", "Broken")),
+    ),
+}
+UNCLEAR = {
+    "side by side": cells(BOTH),
+    "groups without rules": GROUPS,
+    "clipped cell": cells(DONORS, (50, 120)) + levels(45, 245, *range(615, 716, 20)) + uprights(615, 715, 45, 118, 245),
+    "turned names": cells(SHOPS[1:]) + "".join(f"q 0 1 -1 0 {x} 715 cm {at(0, 0, 'Sum')} Q " for x in (160, 260)),
+}
+
+
+@pytest.mark.parametrize("name", RIGHT)
+def test_rules_and_frames_show_the_cells(name: str):
+    content, rows = RIGHT[name]
+    found = read(pdf(content), "a.pdf", with_pictures=False)
+    assert (rows_in(found.text), found.notices) == (tuple(rows), ())
+
+
+@pytest.mark.parametrize("name", UNCLEAR)
+def test_the_page_of_an_unclear_table_is_named(name: str):
+    (notice,) = read(pdf(cells(STAFF), UNCLEAR[name]), "a.pdf", with_pictures=False).notices
+    assert "table on page 2 of a.pdf" in notice
+
+
+def test_a_title_and_a_note_in_the_frame_stay_outside_the_table():
+    frame = levels(45, 245, *range(615, 736, 20)) + uprights(615, 735, 45, 245) + uprights(635, 715, 145)
+    text = read(
+        pdf(at(50, 720, "Holidays") + cells([*STAFF, ["As of May"]]) + frame), "a.pdf", with_pictures=False
+    ).text
+    assert (text.splitlines()[0], rows_in(text), text.splitlines()[-1]) == ("Holidays", STAFF, "As of May")
