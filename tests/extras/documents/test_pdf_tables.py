@@ -91,6 +91,11 @@ UNCLEAR = {
     "side by side": cells(BOTH),
     "groups without rules": GROUPS,
     "clipped cell": cells(DONORS, (50, 120)) + levels(45, 245, *range(615, 716, 20)) + uprights(615, 715, 45, 118, 245),
+    "one value beside two lines": cells(
+        [("Name", "Phone", "Room"), ("Anna", "496", "12"), ("Roth", "497"), ("Ben", "222", "14"), ("Cleo", "333", "15")]
+    )
+    + levels(45, 345, 715, 695, 655, 635, 615)
+    + uprights(615, 715, 45, 145, 245, 345),
     "turned names": cells(SHOPS[1:]) + "".join(f"q 0 1 -1 0 {x} 715 cm {at(0, 0, 'Sum')} Q " for x in (160, 260)),
 }
 
@@ -106,6 +111,16 @@ def test_rules_and_frames_show_the_cells(name: str):
 def test_the_page_of_an_unclear_table_is_named(name: str):
     (notice,) = read(pdf(cells(STAFF), UNCLEAR[name]), "a.pdf", with_pictures=False).notices
     assert "table on page 2 of a.pdf" in notice
+
+
+def test_a_drawn_table_keeps_its_empty_columns_on_later_pages():
+    pages = SHOPS[:3], (("East", "", "300"), ("West", "", "200")), (("Far east", "", "100"),)
+
+    def drawn(rows: _Rows) -> str:
+        bottom = 715 - 20 * len(rows)
+        return cells(rows) + levels(45, 345, *range(bottom, 716, 20)) + uprights(bottom, 715, 45, 145, 245, 345)
+
+    assert rows_in(read(pdf(*map(drawn, pages)), "a.pdf", with_pictures=False).text) == sum(pages, ())
 
 
 def test_a_title_and_a_note_in_the_frame_stay_outside_the_table():

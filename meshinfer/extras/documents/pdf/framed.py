@@ -22,11 +22,12 @@ _ADJACENT_EMS = 1.5
 
 
 def framed_tables(
-    words: Sequence[Word], rules: Rules, shades: Rules, text: Callable[[Row], str]
+    words: Sequence[Word], rules: Rules, shades: Rules, text: Callable[[Row], str], earlier: Sequence[float]
 ) -> Iterator[TableText | list[Word]]:
     """Each table with drawn cells, and the words of each table that has only a frame.
 
-    `shades` are the sides of filled boxes. They may only highlight a word, so rules are tried first.
+    `shades` are the sides of filled boxes. They may only highlight a word, so rules are tried first. For `earlier`, see
+    `grids_in`.
     """
     levels, uprights = stretches_of(rules)
     ruled, shaded = frames_of(levels, uprights), stretches_of([*rules, *shades])
@@ -48,7 +49,7 @@ def framed_tables(
         if _goes_on(inside, [word for word in free if not any(each.holds(word) for each in others)]):
             continue
         wider, is_cut = _with_adjacent_rows(frame, words, text)
-        tables = [*grids_in(wider, [*filter(wider.holds, words)], text)]
+        tables = [*grids_in(wider, [*filter(wider.holds, words)], text, earlier)]
         yield from (replace(table, is_doubtful=table.is_doubtful or is_cut) for table in tables)
         taken = {word for table in tables for word in table.words}
         if not tables and beside and index < len(ruled) and sum(len(cells_of(row)) > 1 for row in rows_of(inside)) > 1:

@@ -42,8 +42,13 @@ class _Cell:
         return [*chain(*self.lines)]
 
 
-def grids_in(frame: TableFrame, words: Sequence[Word], text: Callable[[Row], str]) -> Iterator[TableText]:
-    """The tables that the rules of `frame` make of its `words`. Titles and notes in the frame are left out."""
+def grids_in(
+    frame: TableFrame, words: Sequence[Word], text: Callable[[Row], str], earlier: Sequence[float]
+) -> Iterator[TableText]:
+    """The tables that the rules of `frame` make of its `words`. Titles and notes in the frame are left out.
+
+    `earlier` are the `borders` of the table before. If it goes on here, its columns stay, also those that are now empty.
+    """
     if len(frame.xs) < 3 or len(frame.xs) * len(frame.ys) > _MOST_PLACES:
         return
     cells = [part for cell in _cells(frame, words) for part in _parts(cell, frame, text)]
@@ -58,7 +63,7 @@ def grids_in(frame: TableFrame, words: Sequence[Word], text: Callable[[Row], str
     for is_table, run in groupby(bands, lambda at: at in divided or [len(c.lines) for c in by_band[at]] in ([1], [2])):
         inner = [band for band in run if band in divided and by_band[band]]
         own = [cell for cell in cells if inner and inner[0] <= cell.bands[0] <= inner[-1]]
-        if is_table and own and (table := _Grid(frame, own, text).table()):
+        if is_table and own and (table := _Grid(frame, own, text, earlier).table()):
             yield table
 
 
@@ -127,9 +132,18 @@ def _columns_under(words: Row, frame: TableFrame) -> range:
 
 
 class _Grid:
-    def __init__(self, frame: TableFrame, cells: Sequence[_Cell], text: Callable[[Row], str]) -> None:
+    def __init__(
+        self, frame: TableFrame, cells: Sequence[_Cell], text: Callable[[Row], str], earlier: Sequence[float]
+    ) -> None:
         self._frame, self._cells, self._text = frame, cells, text
         self._columns, self._bands = _needed([c.columns for c in cells]), _needed([c.bands for c in cells])
+        self._borders = [x - frame.xs[0] for x in frame.xs[:-1]]
+        kept = [bisect(self._borders, x + 1) - 1 for x in earlier]
+        self._goes_on = set(self._columns) <= set(kept) and all(
+            abs(self._borders[at] - x) < 1 for at, x in zip(kept, earlier, strict=True)
+        )
+        if self._goes_on:
+            self._columns = kept
 
     def table(self) -> TableText | None:
         """None if the rules do not show the columns, or belong to a chart or a form."""
@@ -155,6 +169,8 @@ class _Grid:
             if inner := self._rows_within(row, is_alone=len(rows) <= 3):
                 table = inner.read()
                 is_doubtful |= table.is_doubtful or looks_misread([*found[:1], *table.rows])
+                # One value beside several lines may belong to all of them.
+                is_doubtful |= len(rows) > 3 and any(map(self._is_one_number, [*row.values()][1:]))
                 found += map(list, table.rows)
             else:
                 found.append([self._body_text(row.get(column), band, column) for column in self._columns])
@@ -163,7 +179,12 @@ class _Grid:
         is_doubtful |= any(map(self._overflows, self._cells)) or (depth > 0 and _has_two_rows(rows[0].values()))
         # Repeated names belong to groups that are named outside the frame.
         names = [name for name, _ in groupby(found[0]) if name[:1].isalpha()]
-        return TableText(found, words, is_doubtful or len(names) >= 2 * len(set(names)) > 0) if len(found) > 1 else None
+        is_doubtful |= len(names) >= 2 * len(set(names)) > 0
+        borders = [self._borders[at] for at in self._columns]
+        return TableText(found, words, is_doubtful, borders) if len(found) > 1 or self._goes_on else None
+
+    def _is_one_number(self, cell: _Cell) -> bool:
+        return len(cell.lines) == 1 and bool(NUMBER.fullmatch(self._whole(cell)))
 
     def _spanned(self, cell: _Cell) -> list[int]:
         return [column for column in self._columns if column in cell.columns]

@@ -37,6 +37,7 @@ class PageWriter:
 
     def __init__(self) -> None:
         self._columns: Sequence[Span] = ()
+        self._borders: Sequence[float] = ()
         self._is_mirrored = False
         self._levels: Sequence[Stretch] = ()
         self._uprights: Sequence[Stretch] = ()
@@ -53,7 +54,7 @@ class PageWriter:
         self._levels, self._uprights = stretches_of(rules)
         blocks: dict[Word, _Block] = {}
         taken: set[Word] = set()
-        for found in framed_tables(words, rules, shades, self._text):
+        for found in framed_tables(words, rules, shades, self._text, self._borders):
             if isinstance(found, TableText):
                 self._tables.append(found)
                 own, text = found.words, "\n".join(found.markdown())
@@ -63,6 +64,8 @@ class PageWriter:
             top, bottom = (edge(own, key=attrgetter("baseline")) for edge in (min, max))
             blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, text
             taken.update(own)
+        if self._tables:
+            self._borders = max(self._tables, key=lambda table: table.words[0].baseline).borders
         words = [word for word in words if word not in taken] if taken else words
         return self._text_of(words, blocks), self._tables
 

@@ -49,6 +49,8 @@ class TableText:
     rows: Sequence[Sequence[str]]
     words: Sequence[Word]
     is_doubtful: bool = False
+    borders: Sequence[float] = ()
+    """If its cells are drawn: how far from the frame's left side each column begins."""
 
     def is_near(self, points: Sequence[tuple[float, float]]) -> bool:
         """Whether several points are in the table or just above it, as those of turned headers are."""
