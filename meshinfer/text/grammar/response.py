@@ -30,6 +30,7 @@ BEGUN = "begun"
 """The first key of a continued response's grammar. Its value lists texts and the ids of special tokens."""
 
 _STRING_OR_SPACE = re.compile(r'("(?:[^"\\]++|\\.?)*+"?)|[ \t\r\n]+', re.DOTALL)
+_ESCAPE = re.compile(r"\\(?:u(?i:d[89ab][0-9a-f]{2})\\u(?i:d[c-f][0-9a-f]{2})|u[0-9a-fA-F]{4}|[\\/])")
 
 _CHANNEL = "<|channel|>"
 """The token that precedes a message's channel name in the output of gpt-oss.
@@ -125,8 +126,8 @@ def continued_text_grammar(model: TextSide, text: str, begun: str) -> str:
     """
     visible, lark, begun = json.loads(text)["grammars"][0], Lark(model.special_ids), without_lone_surrogates(begun)
     if "json_schema" in visible:
-        # The grammar limits the whitespace that a model writes, but a client's own may be of any form.
-        begun = _STRING_OR_SPACE.sub(lambda found: found[1] or " ", begun).lstrip()
+        # The grammar limits the whitespace and escapes that a model writes, but a client's own may be of any form.
+        begun = _ESCAPE.sub(_plainest, _STRING_OR_SPACE.sub(lambda found: found[1] or " ", begun).lstrip())
         begun = begun[:-1] if unmatched_rest(text, begun) == " " else begun  # nothing may follow a whole value
     _require_match(text, begun, "the requested format")
     after = (
@@ -148,6 +149,11 @@ def continued_call_grammar(model: TextSide, tools: Sequence[Mapping[str, Any]], 
     _require_match(json.dumps({"grammars": grammars({})}, ensure_ascii=False), begun, "a call of an allowed tool")
     parts = [model.special_ids.get(part, part) for part in model.split_at_tokens(begun)]
     return json.dumps({BEGUN: parts, "grammars": grammars(model.special_ids)}, ensure_ascii=False)
+
+
+def _plainest(escape: re.Match[str]) -> str:
+    """The character of a JSON escape, which stays escaped only if JSON requires it."""
+    return without_lone_surrogates(json.dumps(json.loads(f'"{escape[0]}"'), ensure_ascii=False)[1:-1])
 
 
 def _require_match(grammar: str, begun: str, subject: str) -> None:

@@ -142,6 +142,7 @@ CITY = grammar_of("json_schema", '{"properties": {"city": {"type": "string"}, "l
         (TEXT, "Pa", "ris", "Paris"),
         (CITY, '{"city": "Rome",', ' "large": true}', '{"city": "Rome"}'),
         (CITY, '\r\n{\r\n\r\n  "city":   "<think>  é', '"}', "{}"),
+        (CITY, r'{"city": "Z\u00fcrich \ud83d\ude00 \/ \u0022 \\u00', '"}', "{}"),
         (CITY, '{"city": "Rome"}\n', "", "{}"),
         (grammar_of("json_object", ""), '{"a": [1, 2', "3]}", "{}"),
         (grammar_of("lark", 'root ::= "a"+ "b"'), "a" * 5000, "ab", "ba"),
