@@ -72,7 +72,12 @@ class Attachments:
         reason = f"{card.model_id} does not accept images"
         if card.vision is not None:
             read = await self.readers.images.read(
-                sources, set(needed), self.warnings.append, self.context.account, may_omit=_may_omit(request)
+                sources,
+                set(needed),
+                self.warnings.append,
+                self.context.account,
+                may_omit=_may_omit(request),
+                tenant=self.context.tenant,
             )
             request = replace(request, messages=without_unreadable(request.messages, map(bool, read)))
             try:

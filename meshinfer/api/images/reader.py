@@ -48,7 +48,7 @@ class ImageReader:
         self._decoding = KeyTurns()
         self._fetching = KeyTurns(4)
         """Limits concurrent downloads, and so the memory of the files that wait for the decoder."""
-        self._cache: OrderedDict[tuple[str, bytes], Image] = OrderedDict()
+        self._cache: OrderedDict[tuple[str, str, bytes], Image] = OrderedDict()
         """Decoded images by client key id and the hash of their source, most recently used last.
 
         Clients share no entries, because a malicious file could compromise its client's decoder and forge images.
@@ -62,6 +62,7 @@ class ImageReader:
         account: RequestAccount = NO_ACCOUNT,
         *,
         may_omit: bool = True,
+        tenant: str = "",
     ) -> list[Image | None]:
         """Decode the image of each source.
 
@@ -73,6 +74,7 @@ class ImageReader:
             warn: called with a warning for each image that is left out.
             account: names the client's key, and is charged for the decoded images.
             may_omit: whether an optional image also becomes None if newer images use up the limits.
+            tenant: separates the request from others of its key in the cache.
 
         Raises:
             BadParameter: a required image is unusable, or the images exceed a limit. The error names the image.
@@ -93,7 +95,7 @@ class ImageReader:
             source = sources[index]
             digest = await account.in_thread(source_digest, source.data, source.is_low_detail)
             if digest not in distinct:
-                image = await self._read(source, digest, account)
+                image = await self._read(source, digest, account, tenant)
                 if _size_bytes([*distinct.values(), image]) > MAX_REQUEST_BYTES:
                     what = f"the decoded images have more than {format_bytes(MAX_REQUEST_BYTES)}"
                     raise BadParameter(source.param, what, do="send fewer or smaller images", reason=LIMIT)
@@ -130,23 +132,23 @@ class ImageReader:
             what = f"'{name}' has {format_bytes(size_bytes)}"
             raise BadParameter(name, what, expected=f"at most {format_bytes(MAX_FILE_BYTES)}", do="scale it down")
 
-    async def _read(self, source: ImageSource, digest: bytes, account: RequestAccount) -> Image:
+    async def _read(self, source: ImageSource, digest: bytes, account: RequestAccount, tenant: str) -> Image:
         key_id = account.client_key_id
         try:
             if not _SCHEME.match(source.data):
-                return await self._decoded(source.data, source.is_low_detail, (key_id, digest))
+                return await self._decoded(source.data, source.is_low_detail, (key_id, tenant, digest))
             # Import lazily and in a thread, because importing httpx takes 0.1 s.
             urls = await trio.to_thread.run_sync(import_module, "meshinfer.api.images.urls")
             async with self._fetching.turn(key_id):
                 file = await urls.fetch(source.data.strip(), MAX_FILE_BYTES)
                 digest = await account.in_thread(source_digest, file, source.is_low_detail)
-                return await self._decoded(file, source.is_low_detail, (key_id, digest))
+                return await self._decoded(file, source.is_low_detail, (key_id, tenant, digest))
         except BadInput as error:
             what = f"the image in '{source.param}' {error.what}"
             raise BadParameter(source.param, what, expected=error.expected, do=error.do) from None
 
-    async def _decoded(self, given: str | bytes, is_low_detail: bool, key: tuple[str, bytes]) -> Image:
-        key_id, _ = key
+    async def _decoded(self, given: str | bytes, is_low_detail: bool, key: tuple[str, str, bytes]) -> Image:
+        key_id, *_ = key
         image = self._cache.pop(key, None)
         if image is None:
             decode = partial(self._processes[bool(key_id)].decode, given, is_low_detail, key_id)

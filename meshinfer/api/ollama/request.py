@@ -50,7 +50,7 @@ from meshinfer.api.parameters.sampling_options import (
     supported_sampling,
     with_sampling,
 )
-from meshinfer.api.parameters.unread_fields import unread_warnings
+from meshinfer.api.parameters.unread_fields import refuse_unread, unread_warnings
 from meshinfer.api.prompting.prompts import plain_text
 from meshinfer.models.modelfile import UNUSED_PARAMETERS
 from meshinfer.text.interface import BY_TEMPLATE
@@ -260,7 +260,7 @@ def _option_warnings(body: Mapping[str, Any]) -> list[str]:
     """Return warnings for out-of-range values, and for obsolete samplers and unknown fields, which Ollama ignores too."""
     options = inner if isinstance(inner := body.get("options"), Mapping) else {}
     given = without_nulls({**body, **options})
-    known = {*Options.model_fields, *_OTHER_OPTIONS, *UNUSED_PARAMETERS}
+    known = {*Options.model_fields, *_OTHER_OPTIONS, *UNUSED_PARAMETERS, "cache_salt"}
     unknown = *unread_warnings(body, {*known, *_FIELDS}), *unread_warnings(options, known, "options.")
     names = (name for name in ("mirostat", "tfs_z") if name in given and given[name] not in REFUSED_UNLESS[name])
     return [*(left_out(f"options.{name}", UNUSED_PARAMETERS[name]) for name in names), *clamping_notes(given), *unknown]
@@ -398,8 +398,11 @@ def _supported(body: Mapping[str, Any], model: type[OllamaBody]) -> dict[str, An
     # Some clients put options at the top level of the body, as in OpenAI's API.
     beside = {name: given.pop(name) for name in list(given) if is_sampling_option(name) or name in _OTHER_OPTIONS}
     refuse_misspelt(given, model.model_fields)
+    refuse_unread(given, model.model_fields)
     if isinstance(options := given.get("options", {}), Mapping):
         named = beside | without_nulls(options)
+        if "cache_salt" in named:
+            given.setdefault("cache_salt", named.pop("cache_salt"))
         for name in _LIMIT_NAMES:
             if name in named:
                 named.setdefault("num_predict", named.pop(name))

@@ -67,7 +67,8 @@ def allows_storing(body: Mapping[str, Any], cache_control: Iterable[str]) -> boo
 
 def tenant_of(body: Mapping[str, Any]) -> str:
     """A digest of the body's `cache_salt`, which stays secret. Empty without one."""
-    salt = body.get("cache_salt")
+    options = body.get("options")  # where clients of Ollama put the parameters that they do not know
+    salt = body.get("cache_salt") or (options.get("cache_salt") if isinstance(options, Mapping) else None)
     return digest_hex(salt.encode(errors="surrogatepass"), length_bytes=12) if salt and isinstance(salt, str) else ""
 
 

@@ -106,7 +106,7 @@ def refuse_unread(given: Mapping[str, Any], known: Collection[str]) -> None:
     """Raise UnsupportedParameter for a field outside `known` that would change a chat completion."""
     refuse_not_served(given, known)
     for name in _ONLY_IN_CHAT:
-        if name in given and name not in known:
+        if given.get(name) not in (None, "", [], {}) and name not in known:
             raise UnsupportedParameter(name, f"this route does not read '{name}'", do="leave it out")
 
 

@@ -136,6 +136,8 @@ async def test_a_field_without_its_effect_is_named(tmp_path: Path):
             (RESPONSES, {"skip_special_tokens": False}, 400, "skip_special_tokens"),
             (RESPONSES, {"novelty": False}, 200, "novelty"),
             (RESPONSES, {"prompt_cache_key": "a", "client_metadata": {"a": "b"}, "service_tier": "auto"}, 200, ""),
+            ("/api/chat", {"guided_regex": "a+"}, 400, "guided_regex"),
+            ("/api/chat", {"options": {"cache_salt": 5}}, 400, "cache_salt"),
             ("/api/chat", {"stream": False, "options": {"novelty": 1, "num_gpu": 1}}, 200, "options.novelty"),
         ):
             asked = {"model": MODEL, "input": "hello"} if route == RESPONSES else ASK

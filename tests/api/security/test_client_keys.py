@@ -307,8 +307,11 @@ async def test_a_requests_salt_is_combined_with_its_keys(tmp_path: Path) -> None
         for path, body in bodies.items():
             for key, salt in users:
                 await node.ask(node.ann if key == "ann" else OWNER, "POST", path, {**body, "cache_salt": salt})
+        for key, salt in users:
+            body = {**ASK, "options": {"cache_salt": salt}}
+            await node.ask(node.ann if key == "ann" else OWNER, "POST", "/api/chat", body)
         salts = [each.cache_salt for each in node.backend.requests]
-    assert salts == salts[:6] * len(bodies)
+    assert salts == salts[:6] * (len(bodies) + 1)
     assert len({*map(without_chat, salts)}) == 6
     assert [*map(key_id_of, salts[:6])] == [salts[0]] * 3 + [""] * 3
     assert chat_tag(chat_salt(salts[1], "chat")) == chat_tag(chat_salt(salts[0], "chat"))
