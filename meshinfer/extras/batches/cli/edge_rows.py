@@ -38,12 +38,15 @@ _MOST_NOTES = 30
 _IRREGULAR_SHARE = 0.2
 """If more rows are nearly empty or follow a blank one, that is the table's habit, and no sign of a note."""
 _NOTE = re.compile(
-    r"[*†‡§©¹²³⁴-⁹※]+|[(\[]\w[)\]](?!\S)|\w[)/](?!\S)|copyright\b|(foot)?notes?$|sources?$"
-    r"|((data )?sources?|(foot)?notes?|n\.?b\.?|quellen?|anmerkung(en)?|hinweis|stand|fuentes?|notas?|fonte|bron"
+    r"[*†‡§©¹²³⁴-⁹※]+|[(\[]\w[)\]](?!\S)|(?!w/)\w[)/](?!\S)|copyright\b|(foot)?notes?$|sources?$"
+    r"|page \d+ of \d+$|\(\d+ rows?( affected)?\)$"
+    r"|((data )?sources?|(foot)?notes?|legend|champ|lecture|n\.?b\.?|quellen?|anmerkung(en)?|hinweis|stand|fuentes?|notas?|fonte|bron"
     r"|источник|примечание|注|出典|资料来源)( \d)? ?[:：]|(last updated|data as of|(generated|exported) (on|by|at))\b",
     re.IGNORECASE,
 )
 """The beginning of a footnote."""
+_PHRASE = re.compile(r"\S+\s+\S+\s+\S|\d\.?\s+[^\W\d]{3}|[\u3040-\u30ff\u4e00-\u9fff]{12}")
+"""The beginning of a text that is no mere name: three words, a numbered word, or a sentence of Chinese or Japanese."""
 
 _Amounts = dict[tuple[int, str], float]
 """The numbers of a row, or their sums, for each column and each decimal mark with which they can be read."""
@@ -88,7 +91,9 @@ def _has_units(cells: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
     filled = {column: cell for column, cell in filled.items() if not _MISSING.fullmatch(cell)} or filled
     above_numbers = sum(all(_NUMBER.fullmatch(row[column]) for row in below) for column in filled)
     are_units = 2 * above_numbers >= len(filled) > 0 and max(map(len, filled.values())) <= _UNIT_CHARACTERS
-    return not any(map(_NUMBER.fullmatch, filled.values())) and (are_units or above_numbers > 1)
+    ids = {row[0] for row in below if row[0].isdigit()}
+    names_ids = len(ids) == _COMPARED_ROWS and len(filled) == len(cells) > 1 and not any(map(str.isdigit, cells[0]))
+    return not any(map(_NUMBER.fullmatch, filled.values())) and (are_units or above_numbers > 1 or names_ids)
 
 
 def _divides(cells: Sequence[str], columns: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
@@ -145,7 +150,7 @@ def _note_rows(rows: Iterator[NumberedRow]) -> list[int]:
         if not (found := [(at, cell.strip()) for at, cell in enumerate(cells) if cell.strip()]):
             continue
         at, text = found[0]
-        is_marked, is_phrase = bool(_NOTE.match(text)), len(text.split()) > 2
+        is_marked, is_phrase = bool(_NOTE.match(text)), bool(_PHRASE.match(text))
         is_unlike = len(cells) > 1 and is_phrase and (has_gap or len(text) > 2 * longest[at] + _UNIT_CHARACTERS)
         if (is_marked and has_gap and (count or index) > 1) or (is_regular and (is_marked or is_unlike)):
             return [number for number, _, _ in tail[index:]]
