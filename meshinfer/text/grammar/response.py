@@ -125,7 +125,7 @@ def continued_text_grammar(model: TextSide, text: str, begun: str) -> str:
         BadInput: no such text begins that way.
     """
     visible, lark, begun = json.loads(text)["grammars"][0], Lark(model.special_ids), without_lone_surrogates(begun)
-    if "json_schema" in visible:
+    if visible.get("json_schema") is not None:
         # The grammar limits the whitespace and escapes that a model writes, but a client's own may be of any form.
         begun = _ESCAPE.sub(_plainest, _STRING_OR_SPACE.sub(lambda found: found[1] or " ", begun).lstrip())
         begun = begun[:-1] if unmatched_rest(text, begun) == " " else begun  # nothing may follow a whole value

@@ -140,6 +140,7 @@ CITY = grammar_of("json_schema", '{"properties": {"city": {"type": "string"}, "l
     ("text", "begun", "rest", "whole"),
     [
         (TEXT, "Pa", "ris", "Paris"),
+        (grammar_of("regex", r" a\n\nb"), " a\n", "\nb", "b"),
         (CITY, '{"city": "Rome",', ' "large": true}', '{"city": "Rome"}'),
         (CITY, '\r\n{\r\n\r\n  "city":   "<think>  é', '"}', "{}"),
         (CITY, r'{"city": "Z\u00fcrich \ud83d\ude00 \/ \u0022 \\u00', '"}', "{}"),
