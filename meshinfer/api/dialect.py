@@ -53,6 +53,13 @@ class Tools:
 
     The other functions stay in the prompt, so that its cached prefix remains valid.
     """
+    initial: tuple[Mapping[str, Any], ...] | None = None
+    """The definitions at the conversation's start, if its messages change them (`prompting.changes`)."""
+
+    @property
+    def listed(self) -> tuple[Mapping[str, Any], ...]:
+        """The definitions that the chat template gets."""
+        return self.definitions if self.initial is None else self.initial
 
     @property
     def must_call(self) -> bool:

@@ -114,6 +114,7 @@ class TextSide:
                 reads. A conversation that the template rejects is adapted to it (`conversation.render_adapted`).
                 A part `{"type": "image", "index": n}` becomes the id `wire.images.IMAGE_MARK + n`, which replaces the
                 template's output for it. The index tells images apart, because tool results are reordered. Its default is 0.
+                A message may change the tools or the reasoning (`late_changes`).
             tools: JSON schemas of the functions that the model may call.
             template_arguments: other variables that the template reads, such as `enable_thinking`.
             most_tokens: reject longer prompts, if possible without encoding them whole.

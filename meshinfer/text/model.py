@@ -33,7 +33,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,10 +62,18 @@ from meshinfer.text.interface import (
 from meshinfer.text.parsing.harmony import MESSAGE_ENDS, answers_in_channels
 from meshinfer.text.parsing.markers import reasoning_markers, structural_markers
 from meshinfer.text.templates.chat_template import ChatTemplate, Shield, Template, WordFinder
-from meshinfer.text.templates.conversation import for_template
+from meshinfer.text.templates.conversation import Message, for_template
 from meshinfer.text.templates.deepseek_template import deepseek_template
 from meshinfer.text.templates.images import ImageTemplate, image_indexes
 from meshinfer.text.templates.infill import infill_form, infill_ids, stop_names
+from meshinfer.text.templates.late_changes import (
+    NEW_TOOLS,
+    Arguments,
+    arguments_in_turn,
+    reasoning_notes,
+    spliced,
+    with_changes_in_turns,
+)
 from meshinfer.text.templates.mlx_lm_files import function_template, tokenizer_defaults
 from meshinfer.text.templates.ollama_templates import chosen_templates
 from meshinfer.text.templates.thinking_switch import NO_EFFORT, ThinkingSwitch, find_switch, known_effort
@@ -316,11 +324,6 @@ class TextModel(TextSide):
                 expected="a model that was tuned for chat",
                 do="send the text to /v1/completions, or choose the model's instruct or chat variant",
             )
-        if template_arguments and isinstance(effort := template_arguments.get("reasoning_effort"), str):
-            effort = known_effort(effort, template.source, template.render)
-            template_arguments = {**template_arguments, "reasoning_effort": effort}
-        if template_arguments and template_arguments.get("enable_thinking") is False:
-            messages, template_arguments = self._thinking_switch.applied(messages, template_arguments)
         turns = self._turns_with_tools if tools else self._turns
         go = template if isinstance(template, GoChatTemplate) else None
         # A bare template adds no markup, so the client must write the special tokens. Leave them unguarded, as in a raw
@@ -339,12 +342,25 @@ class TextModel(TextSide):
         shield = Shield.over(guarded_words, [given, tools, template_arguments])
         guarded = shield.guard(given)
         end_of_text = 3 * shield.mark  # This sentinel is unique: guarded texts have at most two marks in a row.
+        cut = f"{end_of_text}-{end_of_text}"
         is_cut = continue_last and not (go and continue_last == BY_TEMPLATE)
         if is_cut and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
             guarded[-1]["content"] += end_of_text
         render = (shown or go).render if go and self._shows_all(go, given, tools) else turns.render
+
+        def render_with(listed: Sequence[Any] | None, chat: list[Message], arguments: Arguments) -> str:
+            chat, arguments = self._with_reasoning(template, chat, arguments)
+            return render(chat, tools=listed, template_arguments=arguments)
+
+        arguments = arguments_in_turn(guarded, shield.guard(template_arguments or {}))
         with _clock_at((template_arguments or {}).get(TEMPLATE_TIME)):
-            rendered = render(guarded, tools=shield.guard(tools), template_arguments=shield.guard(template_arguments))
+            notes = reasoning_notes(partial(render_with, None), arguments, self._special_words)
+            describe = partial(turns.description, has_others=bool(tools))
+            moves_system = go is not None and {"system", "messages"} <= go.names
+            chat = with_changes_in_turns(guarded, describe, notes, cut, moves_system=moves_system)
+            if not tools and any(each.get(NEW_TOOLS) for each in given) and self.has_unknown_call_format:
+                chat = turns.as_text(chat)  # earlier calls must have the format that the description asks for
+            rendered = spliced(partial(render_with, shield.guard(tools), chat), arguments, cut)
         rendered = rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         if shown is None:
@@ -352,6 +368,16 @@ class TextModel(TextSide):
         else:
             ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens, cache_salt)
         return self._with_start(ids) if self._begins_chats or go else ids
+
+    def _with_reasoning(
+        self, template: Template, messages: list[Message], arguments: Arguments
+    ) -> tuple[list[Message], Arguments]:
+        """Express the requested reasoning as `template` expects it."""
+        if isinstance(effort := arguments.get("reasoning_effort"), str):
+            arguments = {**arguments, "reasoning_effort": known_effort(effort, template.source, template.render)}
+        if arguments.get("enable_thinking") is False:
+            return self._thinking_switch.applied(messages, arguments)
+        return messages, arguments
 
     def _shows_all(self, go: GoChatTemplate, messages: Sequence[Mapping[str, Any]], tools: object) -> bool:
         """Whether the Go template can render the tools and calls itself. If not, they are converted to text."""

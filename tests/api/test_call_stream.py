@@ -17,7 +17,7 @@ from meshinfer.text.tool_calls.parser import CallDelta, ToolCall
 from tests.api.api_server import ASK, MODEL
 
 NO_MODEL: Any = None
-CUSTOM = offered_tools([{"type": "custom", "name": "patch"}])
+CUSTOM = offered_tools({"type": "custom", "name": "patch"}, "tools.0")
 WHOLE = CallDelta("add", "{}", "complete")
 
 

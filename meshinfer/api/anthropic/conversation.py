@@ -7,52 +7,73 @@ its text. `images.parts` decides whether an unsupported block is rejected or rep
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from meshinfer.api.anthropic.tools import DeclaredTools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.images.parts import Content, attachment, document_part, joined, misplaced, unsupported, with_notes
 from meshinfer.api.parameters.request_fields import template_call, text_field
 from meshinfer.api.prompting.billing_line import has_billing_line, without_billing_line
+from meshinfer.api.prompting.changes import ConversationChanges
 from meshinfer.base.long_text import join_in_steps
 
 Block = Mapping[str, Any]
+_Blocks = list[tuple[str, Block]]
 
 SIGNATURE = "meshinfer"
 """Placeholder for Anthropic's signature of thinking blocks. Some clients drop blocks without a signature."""
 
 
 def template_messages(
-    system: Any, messages: Sequence[Mapping[str, Any]], warnings: list[str] | None = None
+    system: Any,
+    messages: Sequence[Mapping[str, Any]],
+    tools: DeclaredTools,
+    changes: ConversationChanges,
+    reasoning: Sequence[Mapping[str, Any]],
+    warnings: list[str],
 ) -> tuple[dict[str, Any], ...]:
-    """Convert the system prompt and the messages to chat template messages.
+    """Convert the system prompt and the messages to chat template messages, and report their `changes`.
 
-    Warnings about content that the model does not get are appended to `warnings` (see `with_notes`).
+    `reasoning` has the template arguments that apply from each message on. Warnings about content that the model does
+    not get are appended to `warnings` (see `with_notes`).
 
     Raises:
         BadParameter: a part is malformed, or unsupported.
     """
     out: list[dict[str, Any]] = []
+
+    def add(converted: Sequence[dict[str, Any]], blocks: _Blocks) -> None:
+        out.extend(map(changes.turn, converted))
+        for path, block in _tool_changes(blocks):
+            tools.apply(block, path)
+        out.extend(changes.messages())
+
     if text := system_text(system):
         out.append({"role": "system", "content": text})
     last_user = max((index for index, message in enumerate(messages) if message.get("role") == "user"), default=-1)
     for index, message in enumerate(messages):
         path, role = f"messages.{index}", message.get("role")
+        changes.reasoning = reasoning[index]
+        add([], [])
         if role == "system" and message.get("content") is None and message.get("output_config"):
             continue
         content = list(blocks_of(message.get("content"), f"{path}.content"))
         if role == "user":
-            out += _user(content)
-            if isinstance(out[-1]["content"], str) and (others := misplaced(message, path)):
-                out[-1]["content"] = joined([others, out[-1]["content"]])
+            converted = _user(content)
+            if isinstance(converted[-1]["content"], str) and (others := misplaced(message, path)):
+                converted[-1]["content"] = joined([others, converted[-1]["content"]])
+            add(converted, content)
         elif role == "assistant":
-            out.append(_assistant(content))
+            _add_assistant(content, add)
         elif role != "system":
             raise BadParameter(f"{path}.role", what_is(f"{path}.role", role), expected="'user' or 'assistant'")
-        elif not (message.get("clear_at") == "next_user_message" and index < last_user):
-            text = join_in_steps([_text(block, where) for where, block in content if not _changes_tools(block)], "\n\n")
-            out += [{"role": "system", "content": text}] if text else []
+        else:
+            is_cleared = message.get("clear_at") == "next_user_message" and index < last_user
+            texts = [_text(block, where) for where, block in content if not (is_cleared or _changes_tools(block))]
+            text = join_in_steps(texts, "\n\n")
+            add([{"role": "system", "content": text}] if text else [], content)
     return with_notes(out, warnings)
 
 
@@ -84,7 +105,7 @@ def blocks_of(content: Any, path: str) -> Iterator[tuple[str, Block]]:
 # --- roles ----------------------------------------------------------------------------------------
 
 
-def _user(content: list[tuple[str, Block]]) -> list[dict[str, Any]]:
+def _user(content: _Blocks) -> list[dict[str, Any]]:
     """Split a user message into one message per tool result, and user messages for the content around them."""
     out: list[dict[str, Any]] = []
     texts: list[Content] = []
@@ -108,7 +129,21 @@ def _result(block: Block, path: str) -> Content:
     return joined(["Error: ", content]) if block.get("is_error") else content
 
 
-def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
+def _add_assistant(content: _Blocks, add: Callable[[Sequence[dict[str, Any]], _Blocks], None]) -> None:
+    """Split an assistant message at each result of a tool search that Anthropic ran, as if the client had run it."""
+    start = 0
+    for index, (path, block) in enumerate(content):
+        if block.get("type") == "tool_search_tool_result":
+            found = joined([_content(each, where) for where, each in _tool_changes([(path, block)])], "\n")
+            result = {"role": "tool", "tool_call_id": text_field(block, "tool_use_id", path)}
+            call = [_assistant(content[start:index])] if start < index else []
+            add([*call, {**result, "content": found or "No tools were found."}], [(path, block)])
+            start = index + 1
+    if start < len(content) or not content:
+        add([_assistant(content[start:])], content[start:])
+
+
+def _assistant(content: _Blocks) -> dict[str, Any]:
     texts: list[Content] = []
     thoughts: list[str] = []
     calls: list[dict[str, Any]] = []
@@ -118,7 +153,7 @@ def _assistant(content: list[tuple[str, Block]]) -> dict[str, Any]:
                 thoughts.append(text_field(block, "thinking", path) or hidden_thoughts(block.get("signature")))
             case "redacted_thinking":
                 pass  # only Anthropic can read redacted reasoning
-            case "tool_use":
+            case kind if kind == "tool_use" or _is_tool_search(block):
                 name = text_field(block, "name", path)
                 calls.append(template_call(text_field(block, "id", path), name, block.get("input") or {}))
             case _:
@@ -178,6 +213,22 @@ def _content(block: Block, path: str, *, in_result: bool = False) -> Content:
 
 def _changes_tools(block: Block) -> bool:
     return block.get("type") in ("tool_addition", "tool_removal")
+
+
+def _is_tool_search(block: Block) -> bool:
+    return block.get("type") == "server_tool_use" and str(block.get("name")).startswith("tool_search")
+
+
+def _tool_changes(content: _Blocks) -> Iterator[tuple[str, Block]]:
+    """Yield the blocks that make a tool available to the model or remove it, with their paths."""
+    for path, block in content:
+        inner, where = block.get("content"), f"{path}.content"
+        if block.get("type") == "tool_search_tool_result" and isinstance(inner, Mapping):
+            inner, where = inner.get("tool_references"), f"{where}.tool_references"
+        if _changes_tools(block):
+            yield path, block
+        elif block.get("type") in ("tool_result", "tool_search_tool_result") and isinstance(inner, list):
+            yield from (each for each in blocks_of(inner, where) if each[1].get("type") == "tool_reference")
 
 
 # --- omitted reasoning ------------------------------------------------------------------------------

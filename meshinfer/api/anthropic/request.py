@@ -6,7 +6,7 @@ a known one. Null means absent.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Annotated, Any, Literal
 
@@ -14,7 +14,7 @@ from pydantic import BeforeValidator, Field, TypeAdapter, WithJsonSchema
 
 from meshinfer.api.anthropic.conversation import is_from_claude_code, template_messages
 from meshinfer.api.anthropic.response import CountDialect, MessagesDialect
-from meshinfer.api.anthropic.tools import ToolChoice, callable_tools, hosted_tool_warnings
+from meshinfer.api.anthropic.tools import DeclaredTools, ToolChoice, hosted_tool_warnings
 from meshinfer.api.dialect import AnswerFormat, Dialect, GenerationInput, RequestFacts
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.http.validation import validated
@@ -34,6 +34,7 @@ from meshinfer.api.parameters.request_fields import (
 )
 from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
 from meshinfer.api.parameters.unread_fields import refuse_unread, unread_warnings
+from meshinfer.api.prompting.changes import ConversationChanges
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import AnthropicMessage, TokenCount
 
@@ -181,18 +182,24 @@ def to_input(body: MessagesBody) -> GenerationInput:
     """
     answer_format = body.output_config.format or body.output_format
     warnings = hosted_tool_warnings(body.tools)
-    messages = template_messages(body.system, body.messages, warnings)
+    changes = ConversationChanges(reasoning_arguments(body.thinks, body.output_config.effort))
+    tools = DeclaredTools(body.tools, changes)
+    messages = template_messages(body.system, body.messages, tools, changes, [*_reasoning(body)], warnings)
+    chosen = tools.chosen(body.tool_choice)
+    # A deferred tool that only `tool_choice` names is defined last, but before a response that is to be continued.
+    end = len(messages) - (bool(messages) and messages[-1]["role"] == "assistant")
+    messages = (*messages[:end], *changes.messages(), *messages[end:])
     request = GenerationInput(
         model_id=model_id_of(body.model),
         messages=messages,
         warnings=tuple(warnings),
         may_truncate=True,
         continues_last=True,
-        template_arguments=reasoning_arguments(body.thinks, _effort(body)),
+        template_arguments=changes.reasoning,
         thinking_budget=first_budget(body.thinking and body.thinking.budget_tokens),
         max_new_tokens=body.max_tokens if body.max_tokens is not None and body.max_tokens >= 0 else None,
         stops=tuple(body.stop_sequences or ()),
-        tools=callable_tools(body.tools, body.tool_choice, body.messages),
+        tools=changes.tools(chosen),
         streams_calls=body.stream,
         answer_format=answer_format
         and AnswerFormat("json_schema", to_json(answer_format.schema_).decode(), is_strict=True),
@@ -200,10 +207,10 @@ def to_input(body: MessagesBody) -> GenerationInput:
     return with_sampling(request, body)
 
 
-def _effort(body: MessagesBody) -> str | None:
-    """Return the reasoning effort. The last message that sets an effort overrides the request's value."""
+def _reasoning(body: MessagesBody) -> Iterator[dict[str, Any]]:
+    """Yield the template arguments for each message. A message that sets an effort overrides the earlier one."""
     effort = body.output_config.effort
     for index, message in enumerate(body.messages):
         if config := message.get("output_config"):
             effort = validated(_OutputConfig, config, f"messages.{index}.output_config").effort or effort
-    return effort
+        yield reasoning_arguments(body.thinks, effort)

@@ -7,16 +7,16 @@ tools, or in a `tool_addition` of a system message. Claude Code keeps its prompt
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
-from meshinfer.api.anthropic.conversation import Block, blocks_of
 from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.sse import to_json
 from meshinfer.api.http.validation import shown, what_is
 from meshinfer.api.images.parts import left_out
 from meshinfer.api.parameters.request_fields import Tolerant
+from meshinfer.api.prompting.changes import ConversationChanges
 
 # Matches the types of the tools that run on Anthropic's servers. They are dropped if the request also has other tools,
 # and rejected otherwise.
@@ -29,44 +29,53 @@ class ToolChoice(Tolerant):
     disable_parallel_tool_use: bool | None = None
 
 
-def callable_tools(
-    tools: Sequence[Mapping[str, Any]], choice: ToolChoice, messages: Sequence[Mapping[str, Any]]
-) -> Tools | None:
-    """The functions that the model sees; None if there are none.
+class DeclaredTools:
+    """The tools that a request declares. It reports to `changes` which of them the model may call.
 
-    Raises:
-        BadParameter: a definition is malformed, a tool is not supported, or `choice` demands one that is not there.
+    Its methods raise BadParameter if a definition is malformed or not supported.
     """
-    definitions = _definitions(tools)
-    if not definitions and choice.type in ("any", "tool"):
-        raise BadParameter(
-            "tool_choice", "'tool_choice' requires a tool call, but no tool is defined", do="add 'tools'"
-        )
-    if not definitions:
-        return None
-    visible = {
-        tool["name"]: None for tool in tools if tool.get("name") in definitions and not tool.get("defer_loading")
-    }
-    for block in _changes(messages):
-        name = _changed_tool(block, definitions)
+
+    def __init__(self, tools: Sequence[Mapping[str, Any]], changes: ConversationChanges) -> None:
+        self._definitions, self._changes = _definitions(tools), changes
+        self._removed: set[str] = set()
+        for tool in tools:
+            if not (_HOSTED.fullmatch(str(tool.get("type"))) or tool.get("defer_loading")):
+                self._offer(tool["name"])
+
+    def apply(self, block: Mapping[str, Any], path: str) -> None:
+        """Follow a `tool_reference`, `tool_addition` or `tool_removal`."""
+        tool = block.get("tool")
+        name = str(tool.get("name") if isinstance(tool, Mapping) else block.get("tool_name"))
+        if isinstance(tool, Mapping) and isinstance(definition := tool.get("definition"), Mapping):
+            name = str(definition.get("name"))
+            self._definitions[name] = _definition(definition, f"{path}.tool.definition")
         if block["type"] == "tool_removal":
-            visible.pop(name, None)
-        elif name in definitions:
-            visible[name] = None
-    only = choice.name if choice.type == "tool" else None
-    if choice.type == "tool" and only not in definitions:
-        raise BadParameter("tool_choice.name", what_is("tool_choice.name", only), expected="a name from 'tools'")
-    if only is not None:
-        visible[only] = None
-    if not visible:
-        return None
-    return Tools(
-        tuple(definitions[name] for name in visible),
-        required=choice.type in ("any", "tool"),
-        only=only,
-        parallel=not choice.disable_parallel_tool_use,
-        allowed=() if choice.type == "none" else None,
-    )
+            self._removed.add(name)
+            self._changes.remove(name)
+        else:
+            self._offer(name)
+
+    def _offer(self, name: str) -> None:
+        if name in self._definitions:
+            self._removed.discard(name)
+            self._changes.offer(self._definitions[name])
+
+    def chosen(self, choice: ToolChoice) -> Tools | None:
+        """Apply `choice` to the available tools, after the last message. A deferred tool that it names is offered."""
+        only, required = choice.name if choice.type == "tool" else None, choice.type in ("any", "tool")
+        if only is not None and only not in self._removed:
+            self._offer(only)
+        available = self._changes.available
+        if choice.type == "tool" and self._definitions and only not in available:
+            expected = "a name from 'tools' that no message removes"
+            raise BadParameter("tool_choice.name", what_is("tool_choice.name", only), expected=expected)
+        if required and not available:
+            what = "'tool_choice' requires a tool call, but no tool is available"
+            raise BadParameter("tool_choice", what, do="add 'tools'")
+        if not available:
+            return None
+        allowed, parallel = () if choice.type == "none" else None, not choice.disable_parallel_tool_use
+        return Tools(tuple(available.values()), required=required, only=only, parallel=parallel, allowed=allowed)
 
 
 def hosted_tool_warnings(tools: Sequence[Mapping[str, Any]]) -> list[str]:
@@ -112,29 +121,3 @@ def _description(tool: Mapping[str, Any]) -> str:
     """Return the tool's description with its input examples appended, since chat templates have no field for them."""
     text, examples = tool.get("description") or "", tool.get("input_examples")
     return f"{text}\n\nExample inputs: {to_json(examples).decode()}".lstrip() if examples else text
-
-
-def _changes(messages: Sequence[Mapping[str, Any]]) -> Iterator[Block]:
-    """Yield the content blocks that make a tool available to the model or remove it, in conversation order."""
-    for index, message in enumerate(messages):
-        for path, block in blocks_of(message.get("content") or "", f"messages.{index}.content"):
-            if block.get("type") in ("tool_addition", "tool_removal"):
-                yield block
-            elif block.get("type") == "tool_result" and isinstance(block.get("content"), list):
-                results = (inner for _, inner in blocks_of(block["content"], f"{path}.content"))
-                yield from (inner for inner in results if inner.get("type") == "tool_reference")
-
-
-def _changed_tool(block: Block, definitions: dict[str, dict[str, Any]]) -> str:
-    """Return the name of the tool that `block` adds or removes.
-
-    If the block contains a tool definition, that definition is stored in `definitions`.
-    """
-    tool = block.get("tool")
-    if not isinstance(tool, Mapping):
-        return str(block.get("tool_name"))
-    definition = tool.get("definition")
-    if isinstance(definition, Mapping):
-        definitions[str(definition.get("name"))] = _definition(definition, "tool_addition.tool.definition")
-        return str(definition.get("name"))
-    return str(tool.get("name"))

@@ -85,7 +85,7 @@ def chosen(functions: Sequence[FunctionDefinition], given: Any, param: str, *, p
         raise BadParameter(param, f"'{param}' requires a tool call, but no function is defined", do="add 'tools'")
     if not functions:
         return None
-    definitions, limit = tuple(map(_for_template, functions)), () if choice.mode == "none" else choice.allowed
+    definitions, limit = tuple(map(for_template, functions)), () if choice.mode == "none" else choice.allowed
     return Tools(definitions, required=choice.mode == "required", only=choice.only, parallel=parallel, allowed=limit)
 
 
@@ -118,7 +118,7 @@ def _name_in(given: Any) -> str | None:
     return name if isinstance(name, str) and name else None
 
 
-def _for_template(function: FunctionDefinition) -> Mapping[str, Any]:
+def for_template(function: FunctionDefinition) -> Mapping[str, Any]:
     """A definition with the fields that chat templates read. Many of them fail if one is missing."""
     defined: dict[str, Any] = {
         "name": function.name,

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,7 @@ from meshinfer.models.sampling import recommended_sampling
 from meshinfer.text.files import read_object
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
+from meshinfer.text.templates.late_changes import EARLIER_REASONING
 from meshinfer.wire.model_records import ModelSettings
 
 _NAMES = {**SYNONYMS, **OTHER_NAMES, **{name: name for name in PARAMETERS}}
@@ -83,13 +85,19 @@ def with_defaults(
     # The model's `num_predict` replaces only a default token limit. It must not change the limit of a request that only
     # loads the model or counts tokens.
     has_own_limit = own.num_predict and request.max_new_tokens in {None, DEFAULT_MAX_TOKENS}
+    thinking = partial(_with_thinking, think=parameters.get("think"), is_given="think" in given)
+    messages = (
+        {**each, EARLIER_REASONING: thinking(each[EARLIER_REASONING])} if EARLIER_REASONING in each else each
+        for each in request.messages
+    )
     return replace(
         with_sampling(request, options),
+        messages=tuple(messages),
         seed=request.seed if own.seed is None or own.seed == -1 else own.seed % 2**64,
         stops=request.stops or tuple(own.stop or ()),
         max_new_tokens=positive_limit(own.num_predict) if has_own_limit else request.max_new_tokens,
         context_tokens=request.context_tokens or positive_limit(own.num_ctx),
-        template_arguments=_with_thinking(request.template_arguments, parameters.get("think"), "think" in given),
+        template_arguments=thinking(request.template_arguments),
     )
 
 

@@ -12,7 +12,7 @@ import threading
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from meshinfer.api.dialect import GenerationInput, Tools
 from meshinfer.base.ids import digest_hex
@@ -78,16 +78,22 @@ class RecentPrompts:
         """Return the previous turn's tools, with calls forbidden, if `request` has tool calls but omits the tools.
 
         Codex omits the tools when it requests a summary of the conversation. Restoring the tools preserves the cache
-        hit, because the cached prefix begins with them. Call this in a thread.
+        hit, because the cached prefix begins with them. Tools that the messages define stay callable. Call this in a
+        thread.
         """
-        if request.tools or not any(message.get("tool_calls") for message in request.messages):
+        own = request.tools or Tools(())
+        if own.listed or not any(message.get("tool_calls") for message in request.messages):
             return None
         owner, messages = (request.model_id, salt), tuple(map(digest_of, request.messages))
         with self._lock:
             prompts = [each for each in self._prompts if each.owner == owner]
         continued = (each for each in reversed(prompts) if each.messages == messages[: len(each.messages)])
         tools = next((each.definitions for each in continued if each.definitions), None)
-        return tools and Tools(tools.definitions, allowed=())
+        if tools is None or not tools.listed:
+            return None
+        named = {tool["function"]["name"]: tool for tool in (*tools.listed, *own.definitions)}
+        allowed = tuple(tool["function"]["name"] for tool in own.usable)
+        return replace(own, definitions=tuple(named.values()), allowed=allowed, initial=tools.listed)
 
     def explain(
         self,
@@ -106,7 +112,7 @@ class RecentPrompts:
         if len(token_ids) < LEAST_LOST_TOKENS:
             return ""
         tools, arguments = (
-            digest_of(request.tools and request.tools.definitions),
+            digest_of(request.tools.listed if request.tools else ()),
             digest_of(dict(request.template_arguments)),
         )
         tokens, messages = array("I", token_ids).tobytes(), tuple(map(digest_of, request.messages))

@@ -84,12 +84,11 @@ def tokenised_prompts(
             is_whole = len(messages) == len(request.messages)
             text = (request.plain_prompt or "") if is_whole else plain_text(messages)
             return _to_continue(text, False, model, vocab_size, most_tokens).token_ids
+        listed = request.tools.listed if request.tools else ()
         return model.render_chat(
             messages,
-            tools=request.tools.definitions if request.tools else None,
-            template_arguments={**KEEPS_REASONING, **request.template_arguments}
-            if request.tools
-            else request.template_arguments,
+            tools=listed or None,
+            template_arguments={**(KEEPS_REASONING if listed else {}), **request.template_arguments},
             most_tokens=most_tokens,
             continue_last=request.continues_last,
             cache_salt=cache_salt,

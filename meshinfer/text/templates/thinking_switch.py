@@ -16,7 +16,7 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput
 
-Messages = Sequence[Mapping[str, Any]]
+Messages = list[dict[str, Any]]
 
 _TEXT_HEADERS = ("<|open|>response<|sep|>", "<|START_RESPONSE|>", "<|START_TEXT|>")
 """The markers with which Kimi K3 and Command begin the visible text."""
@@ -40,7 +40,7 @@ class ThinkingSwitch:
     def applied(self, messages: Messages, arguments: Mapping[str, Any]) -> tuple[Messages, dict[str, Any]]:
         """The conversation and the template's variables, with thinking off."""
         if self.command:
-            has_system = messages and messages[0].get("role") == "system" and isinstance(messages[0]["content"], str)
+            has_system = messages and messages[0].get("role") == "system"
             first, *rest = messages if has_system else [{"role": "system", "content": ""}, *messages]
             messages = [{**first, "content": first["content"] + self.command}, *rest]
         # Always set `disable_reasoning`, for Muse Spark. Probing misses it, as the prompt ends the same either way.
@@ -59,7 +59,7 @@ _CANDIDATES = (
 )
 _NEAREST_EFFORT = {"minimal": "low", "max": "xhigh", "xhigh": "high"}
 """The fallback for each reasoning effort level that only some templates support."""
-_QUESTION = ({"role": "user", "content": "probe"},)
+_QUESTION: Messages = [{"role": "user", "content": "probe"}]
 
 
 def find_switch(render: Callable[..., str], markers: tuple[str, str], structural: Sequence[str]) -> ThinkingSwitch:

@@ -49,6 +49,12 @@ To call a function, write its name and its arguments in exactly this form:
 {example}
 The results come in the next message. Without a need for a function, answer as usual."""
 
+_ADDITION = """\
+You can now also call these functions, in the same way as the others:
+<tools>
+{tools}
+</tools>"""
+
 _CACHED_TOOLS = 512
 """Number of adapted tools to cache. Clients resend their tools, and adapting one takes up to four renderings."""
 
@@ -87,7 +93,7 @@ class ToolTurns:
         """The prompt for a conversation. Raises BadInput if the template accepts no form of it."""
         plain = partial(self._plain.render, template_arguments=template_arguments)
         if tools and not self._is_native:
-            return render_adapted(plain, [self._described(self._as_text(messages), tools)])
+            return render_adapted(plain, [self._described(self.as_text(messages), tools)])
         forms, shown = self.prepare(messages, tools)
         template = self._call_style[0] if len(forms) > 1 else self._template
         try:
@@ -95,7 +101,7 @@ class ToolTurns:
         except BadInput:
             if tools:  # The template may have failed on the tools' schemas, so describe the tools in text instead.
                 with suppress(BadInput):
-                    return render_adapted(plain, [self._described(self._as_text(messages), tools)])
+                    return render_adapted(plain, [self._described(self.as_text(messages), tools)])
             raise
 
     def prepare(
@@ -106,7 +112,7 @@ class ToolTurns:
         if any(message.get("role") == "tool" or message.get("tool_calls") for message in messages):
             messages = _with_ids_of_kimi(messages) if self._form.parser == "kimi_k2" else messages
             arrange = self._call_style[1]
-            choices = [arrange(messages), arrange(_orphans_as_text(messages)), self._as_text(messages)]
+            choices = [arrange(messages), arrange(_orphans_as_text(messages)), self.as_text(messages)]
         if tools and self._shows_tools == "never":
             return [self._described(each, tools) for each in choices], None
         if tools and self._shows_tools == "in a system message":
@@ -133,7 +139,7 @@ class ToolTurns:
             rendered = _rendered(self._template, arrange(_PROBE))
             if all(part in rendered for part in expected):
                 return arrange
-        return self._as_text
+        return self.as_text
 
     @cached_property
     def _call_style(self) -> tuple[Template, _Arrange]:
@@ -158,11 +164,15 @@ class ToolTurns:
                 return template, style
         return plain, arrange
 
-    def _described(self, messages: list[Message], tools: Sequence[Any]) -> list[Message]:
-        """Return `messages` with a description of the tools, and of how to call them, in the system message."""
+    def description(self, tools: Sequence[Any], *, has_others: bool = False) -> str:
+        """A text that defines `tools`. It also says how to call them, unless the prompt begins with other tools."""
         lines = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
         example = self._form.write([("function_name", {"argument": "value"})])
-        text = _DESCRIPTION.format(tools=lines, example=example)
+        return (_ADDITION if has_others else _DESCRIPTION).format(tools=lines, example=example)
+
+    def _described(self, messages: list[Message], tools: Sequence[Any]) -> list[Message]:
+        """Return `messages` with a description of the tools in the system message."""
+        text = self.description(tools)
         first, *others = _with_system_message(messages)
         return [{**first, "content": "\n\n".join(filter(None, (first["content"], text)))}, *others]
 
@@ -171,7 +181,7 @@ class ToolTurns:
     def _with_calls_in_text(self, messages: list[Message]) -> list[Message]:
         return [self._call_in_text(message) for message in messages]
 
-    def _as_text(self, messages: list[Message]) -> list[Message]:
+    def as_text(self, messages: list[Message]) -> list[Message]:
         return [
             _result_as_text(message) if message.get("role") == "tool" else self._call_in_text(message)
             for message in messages

@@ -13,6 +13,7 @@ from meshinfer.api.dialect import AnswerFormat, Choice, Ended, GenerationInput, 
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.text.completion import TextDelta, ToolCall
 from meshinfer.text.model import TextModel
+from meshinfer.text.templates.late_changes import LATE, NEW_TOOLS
 from tests.tools.text import tiny_tokenizer
 
 HELLO = {"role": "user", "content": "hello"}
@@ -29,7 +30,7 @@ def _input(**fields: Any) -> GenerationInput:
 
 def _tool_names(**fields: Any) -> list[str]:
     tools = _input(**fields).tools
-    return [tool["function"]["name"] for tool in tools.definitions] if tools else []
+    return [tool["function"]["name"] for tool in tools.usable] if tools else []
 
 
 # --- conversations --------------------------------------------------------------------------------
@@ -66,7 +67,7 @@ def test_agents_turn_becomes_messages_that_templates_know():
     assert _input(system=system, messages=messages).messages == (
         {"role": "system", "content": "You help.\n\nAlways."},
         {"role": "user", "content": "Hi\nGo"},
-        {"role": "system", "content": "Be quick."},
+        {"role": "system", "content": "Be quick.", LATE: True},
         {"role": "assistant", "content": "I look.", "reasoning_content": "Hm.", "tool_calls": [call]},
         {"role": "tool", "tool_call_id": "toolu_1", "content": result},
         {"role": "tool", "tool_call_id": "toolu_2", "content": "Error: none"},
@@ -199,7 +200,11 @@ def test_deferred_tools_are_offered_once_the_conversation_refers_to_them():
     assert _tool_names(tools=tools, messages=[{"role": "user", "content": [found]}]) == ["weather", "news"]
     changes = {"role": "system", "content": [added, removed, defined]}
     assert _tool_names(tools=tools, messages=[HELLO, changes]) == ["news", "sea"]
-    assert _tool_names(tools=[NEWS], tool_choice={"type": "tool", "name": "news"}) == ["news"]
+    with pytest.raises(BadParameter, match="no message removes"):
+        _input(tools=tools, messages=[HELLO, changes], tool_choice={"type": "tool", "name": "weather"})
+    forced = _input(tools=[NEWS], tool_choice={"type": "tool", "name": "news"})
+    assert forced.tools is not None
+    assert (forced.tools.listed, forced.messages[-1][NEW_TOOLS]) == ((), [*forced.tools.usable])
 
 
 # --- responses ------------------------------------------------------------------------------------

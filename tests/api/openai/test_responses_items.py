@@ -75,7 +75,7 @@ def _adapt(*items: Any, api: ResponsesApi | None = None, **fields: Any) -> tuple
 
 
 def _names(ask: GenerationInput) -> list[str]:
-    return [tool["function"]["name"] for tool in ask.tools.definitions] if ask.tools else []
+    return [tool["function"]["name"] for tool in ask.tools.usable] if ask.tools else []
 
 
 def _output(dialect: Dialect, delta: TextDelta) -> list[dict[str, Any]]:

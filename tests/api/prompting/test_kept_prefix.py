@@ -15,7 +15,7 @@ from meshinfer.api.prompting.cache_misses import digest_of
 from meshinfer.api.prompting.conversation_dates import IDLE_TIME, ConversationDates
 from tests.api.api_server import MODEL, Server, running
 from tests.tools.backend import FakeBackend, Script
-from tests.tools.text import write_tiny_text
+from tests.tools.text import tiny_tokenizer, write_tiny_text
 
 SCHEMA = {"type": "object", "properties": {}}
 CHAT = "/v1/chat/completions"
@@ -70,6 +70,111 @@ async def test_forbidding_calls_changes_only_the_grammar(tmp_path: Path, path: s
     assert not free.grammar
 
 
+LATE_SCHEMA = {"type": "object", "properties": {"pages": {"type": "integer"}}}
+READ, WRITE = {"name": "read", "input_schema": SCHEMA}, {"name": "write", "input_schema": LATE_SCHEMA}
+READ_ITEM, WRITE_ITEM = (
+    {"type": "function", "name": it["name"], "parameters": it["input_schema"]} for it in (READ, WRITE)
+)
+REFERENCE = {"type": "tool_reference", "tool_name": "write"}
+SEARCH = {"id": "a", "name": "tool_search_tool_bm25", "input": {}}
+FOUND = {"type": "tool_search_tool_search_result", "tool_references": [REFERENCE]}
+
+
+def blocks(role: str, *content: Any) -> dict[str, Any]:
+    return {"role": role, "content": content}
+
+
+ADDITIONS: dict[str, list[dict[str, Any]]] = {
+    "result": [
+        blocks("assistant", {"type": "tool_use", **SEARCH}),
+        blocks("user", {"type": "tool_result", "tool_use_id": "a", "content": [REFERENCE]}),
+    ],
+    "server search": [
+        blocks(
+            "assistant",
+            {"type": "server_tool_use", **SEARCH},
+            {"type": "tool_search_tool_result", "tool_use_id": "a", "content": FOUND},
+            {"type": "text", "text": "Found."},
+        )
+    ],
+    "addition": [blocks("system", {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": WRITE}})],
+    "item search": [
+        {"type": "tool_search_call", "call_id": "a", "arguments": {}},
+        {"type": "tool_search_output", "call_id": "a", "tools": [WRITE_ITEM]},
+    ],
+    "item addition": [{"type": "additional_tools", "role": "developer", "tools": [WRITE_ITEM]}],
+    "item update": [{"type": "configuration_update", "tools": {"add": [{"definition": WRITE_ITEM}]}}],
+}
+REMOVAL = blocks("system", {"type": "tool_removal", "tool": {"type": "tool_reference", "name": "write"}})
+REMOVAL_ITEM = {"type": "configuration_update", "tools": {"remove": [{"type": "function", "name": "write"}]}}
+PLAIN_TURNS = "{% for each in messages %}[{{ each.content }}]{% endfor %}"
+
+
+def prompts_of(server: Server) -> list[str]:
+    return [tiny_tokenizer().decode(list(each.prompt_ids), False) for each in server.backend.requests]
+
+
+@pytest.mark.parametrize("has_tools", [True, False])
+async def test_a_late_tool_is_defined_and_removed_where_that_happens(tmp_path: Path, has_tools: bool):
+    backend = FakeBackend(tmp_path, script=Script(answer=CALL))
+    async with running(tmp_path, backend=backend, context_tokens=4096) as server:
+        for kind, addition in ADDITIONS.items():
+            backend.requests.clear()
+            is_item, chat = kind.startswith("item"), [says("user", "First."), says("assistant", "Done.")]
+            tools = [READ_ITEM] * has_tools if is_item else [*[READ] * has_tools, {**WRITE, "defer_loading": True}]
+            path, field = ("/v1/responses", "input") if is_item else ("/v1/messages", "messages")
+            is_called = []
+            for change in ([], addition, [REMOVAL_ITEM if is_item else REMOVAL]):
+                chat += [*change, says("user", "Go."), says("assistant", "Done.")]
+                response = await server.http("POST", path, json={"model": MODEL, "tools": tools, field: chat[:-1]})
+                is_called.append('"name":"write"' in response.text)
+            before, added, removed = prompts_of(server)
+            assert added.startswith(before), kind
+            assert removed.startswith(added), kind
+            assert ("pages" in before, added.count("pages"), is_called[1:]) == (False, 1, [True, False]), kind
+            assert "no longer be called: write" in removed
+            assert [bool(each.grammar) for each in backend.requests] == [False, False, True]
+            assert "pages" not in backend.requests[2].grammar
+
+
+async def test_a_stored_conversation_keeps_the_old_definition_and_enforces_the_new(tmp_path: Path):
+    old = {**WRITE_ITEM, "parameters": {"type": "object", "properties": {"lines": {"type": "string"}}}}
+    body: dict[str, Any] = {"model": MODEL, "tools": [old], "tool_choice": {"type": "function", "name": "write"}}
+    backend = FakeBackend(tmp_path, script=Script(answer=CALL))
+    write_tiny_text(tmp_path / "tiny", chat_template=PLAIN_TURNS)  # the usual one shows no schemas
+    async with running(tmp_path, backend=backend, context_tokens=4096) as server:
+        for items in ([], ADDITIONS["item update"], ADDITIONS["item addition"]):
+            response = await server.http("POST", "/v1/responses", json=body | {"input": [*items, says("user", "Go.")]})
+            body["previous_response_id"] = response.json()["id"]
+    first, second, third = prompts_of(server)
+    assert second.startswith(first)
+    assert third.startswith(second)
+    assert (third.count("lines"), third.count("pages")) == (1, 1)
+    assert ["pages" in each.grammar for each in backend.requests] == [False, True, True]
+
+
+async def test_truncation_keeps_a_late_definition(tmp_path: Path):
+    items = [TURNS[1], *ADDITIONS["item search"], *TURNS[2:] * 3]
+    async with running(tmp_path, context_tokens=2048) as server:
+        await post(server, "/v1/responses", input=items, truncation="auto")
+    (prompt,) = prompts_of(server)
+    assert (secret(1) in prompt, "pages" in prompt) == (False, True)
+
+
+async def test_a_late_effort_is_stated_late_in_the_templates_words(tmp_path: Path):
+    backend = FakeBackend(tmp_path)
+    write_tiny_text(
+        tmp_path / "tiny", chat_template="Think {{ reasoning_effort }}\n" + PLAIN_TURNS + "{{ reasoning_effort }}"
+    )
+    chat = [says("user", "a"), says("assistant", "b"), says("user", "c")]
+    async with running(tmp_path, backend=backend) as server:
+        items = [{"type": "configuration_update", "reasoning": {"effort": each}} for each in ("low", "high")]
+        await post(server, "/v1/responses", input=[chat[0], items[0], chat[1], items[1], chat[2]])
+        messages = [*chat, {"role": "system", "output_config": {"effort": "high"}}]
+        await post(server, "/v1/messages", messages=messages, output_config={"effort": "low"})
+    assert prompts_of(server) == ["Think low\n[a][b][Think high\n\nc]high", "Think low\n[a][b][c\n\nThink high]high"]
+
+
 async def test_a_summary_without_tools_keeps_them_in_the_prompt(tmp_path: Path):
     call = {"type": "function_call", "call_id": "a", "name": "read", "arguments": "{}"}
     history = [*TURNS, call, {"type": "function_call_output", "call_id": "a", "output": "ok"}]
@@ -82,6 +187,15 @@ async def test_a_summary_without_tools_keeps_them_in_the_prompt(tmp_path: Path):
     assert not crowded.grammar, "the tools would leave no room"
     assert turn.prompt_ids == summary.prompt_ids[: len(turn.prompt_ids)]
     assert summary.grammar
+
+
+async def test_a_summary_after_a_tool_search_keeps_the_first_tools(tmp_path: Path):
+    history = [TURNS[1], *ADDITIONS["item search"]]
+    async with running(tmp_path, context_tokens=4096) as server:
+        await post(server, "/v1/responses", input=history, tools=[READ_ITEM])
+        await post(server, "/v1/responses", input=[*history, *TURNS[2:]])
+    turn, summary = prompts_of(server)
+    assert summary.startswith(turn)
 
 
 async def test_a_forbidden_call_that_escapes_the_grammar_reaches_no_client(tmp_path: Path):

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import sys
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
+import trio
 
 from meshinfer.api.spec.clients import CLIENTS, output_limit
 from meshinfer.extras.coding_agents.supported import CODING_AGENTS
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
-from tests.e2e.coding_agents import ELSEWHERE, TASK, launch
+from tests.e2e.coding_agents import ELSEWHERE, TASK, installed, launch
 from tests.e2e.coding_agents.usual_settings import usual_settings
 from tests.tools.real_agents.machines import needs_root
 from tests.tools.scripted_model import Call, ScriptedModel
@@ -209,6 +212,62 @@ async def test_a_whole_task_is_exact_and_uses_the_prefix_cache(agent: str, templ
     assert min(turn.cached_tokens / len(before.request.prompt_ids) for before, turn in pairwise(turns)) >= 0.9
     if agent != "codex":  # it has no output limit
         assert turns[0].request.max_new_tokens == output_limit(CONTEXTS[agent])
+
+
+MCP_SERVER = """
+import json, sys
+schema = {"type": "object", "properties": {"count": {"type": "integer"}}, "required": ["count"]}
+tools = [{"name": name, "description": f"About {name}.", "inputSchema": schema} for name in sys.argv[1:]]
+for line in sys.stdin:
+    message = json.loads(line)
+    given = message.get("params", {})
+    server = {"capabilities": {"tools": {}}, "serverInfo": {"name": "farm", "version": "1"}}
+    results = {
+        "initialize": {**server, "protocolVersion": given.get("protocolVersion")},
+        "tools/list": {"tools": [{**tool, "annotations": {"readOnlyHint": True}} for tool in tools]},
+        "tools/call": {"content": [{"type": "text", "text": f"{given.get('name')} got {given.get('arguments')}"}]},
+    }
+    if "id" in message:
+        print(json.dumps({"jsonrpc": "2.0", "id": message["id"], "result": results.get(message["method"], {})}), flush=True)
+"""
+ANIMALS = ("alpaca", "bison", "camel", "donkey", "emu", "ferret", "goose", "heron", "ibex", "jackal")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("agent", ["claude", "codex"])
+async def test_tool_searches_compute_no_token_twice(agent: str, project: Path):
+    model = ScriptedModel(project.with_name("model"), "Qwen3.5-4B", 65536, is_hybrid=True)
+    (script := project.with_name("server.py")).write_text(MCP_SERVER, encoding="utf-8")
+    server = {"command": sys.executable, "args": [str(script), *ANIMALS]}
+    if agent == "claude":
+        mode = ("--mcp-config", json.dumps({"mcpServers": {"farm": server}}), "--allowedTools", "mcp__farm", "-p")
+        arguments = ()
+    else:
+        # Codex searches for tools only with a model whose entry in its catalogue allows that.
+        command = [installed() / "codex", "debug", "models", "--bundled"]
+        environment = {"PATH": os.environ["PATH"], "HOME": str(project)}
+        listed = await trio.run_process(command, capture_stdout=True, env=environment)
+        entry = next(each for each in json.loads(listed.stdout)["models"] if not each.get("tool_mode"))
+        catalogue = project.with_name("models.json")
+        catalogue.write_text(json.dumps({"models": [{**entry, "slug": MODEL}]}), encoding="utf-8")
+        settings = {"model_catalog_json": str(catalogue), **{f"mcp_servers.farm.{key}": server[key] for key in server}}
+        mode, arguments = None, tuple(f"--config={key}={json.dumps(value)}" for key, value in settings.items())
+    for name in ANIMALS:
+        search: Call = ("ToolSearch", {"query": f"select:mcp__farm__{name}", "max_results": 1})
+        search = search if agent == "claude" else ("tool_search", {"query": name, "limit": 1})
+        model.script += model.completion("", search), model.completion("", (f"mcp__farm__{name}", {"count": 7}))
+    model.script.append(model.completion(DONE))
+
+    variables = {"ENABLE_TOOL_SEARCH": "true"}
+    assert DONE in await launch(agent, model, project, mode=mode, arguments=arguments, variables=variables)
+
+    turns = list(model.turns.values())
+    assert len(turns) == 21
+    for number, name in enumerate(ANIMALS):
+        assert [f"About {name}." in turn.prompt for turn in turns[2 * number : 2 * number + 2]] == [False, True]
+        assert f"{name} got {{'count': 7}}" in turns[-1].prompt
+    for before, turn in pairwise(turns):
+        assert turn.cached_tokens >= len(before.request.prompt_ids)
 
 
 @pytest.mark.slow

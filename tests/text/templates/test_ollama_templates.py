@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from meshinfer.api.anthropic.request import parse_messages, to_input
 from meshinfer.api.ollama.details import capabilities
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS
@@ -85,6 +86,17 @@ def test_reasoning_markers_are_those_around_the_templates_thinking() -> None:
     source = with_calls("", "{{ if .Thinking }}<plan>\n{{ .Thinking }}\n</plan>{{ end }}")
     assert real_text_model(GoChatTemplate(source, now)).reasoning_markers == ("<plan>", "</plan>")  # type: ignore[arg-type]
     assert capabilities(source) == ["completion", "tools", "thinking"]
+
+
+def test_a_late_system_message_moves_to_the_start_only_as_in_ollama() -> None:
+    source = '{{ .System }}{{ range .Messages }}{{ if ne .Role "system" }}[{{ .Content }}]{{ end }}{{ end }}'
+    model = real_text_model(GoChatTemplate(source, now))  # type: ignore[arg-type]
+    messages = [QUESTION, {"role": "system", "content": "Rule"}]
+    anthropic = to_input(parse_messages({"model": "a/b", "messages": messages})).messages
+    assert [model.prompt_text(model.render_chat(each)) for each in (messages, anthropic)] == [
+        "Rule[Hi]",
+        "[Hi\n\nRule]",
+    ]
 
 
 def test_a_message_cannot_write_a_special_token() -> None:

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from meshinfer.api.dialect import GenerationInput, Tools
+from meshinfer.api.dialect import GenerationInput, RequestFacts, Tools
+from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.parameters.request_fields import reasoning_arguments
 from meshinfer.api.parameters.structured_output import beginning_of
 from meshinfer.api.parameters.thinking_budget import budget_of
@@ -330,6 +331,30 @@ def test_a_question_keeps_the_prefix_of_an_agents_run():
         assert run_in(*TASK) == run_in(*TASK, *NEXT), "differs"
 
     _check_all("keep run", check)
+
+
+def test_late_changes_keep_the_prefix():
+    def ask(items: Sequence[Any], tools: Sequence[Any]) -> GenerationInput:
+        body = {"model": "a/b", "instructions": "Help.", "input": items, "tools": tools, "reasoning": {"effort": "low"}}
+        return ResponsesApi().adapt(body, RequestFacts("0" * 32, 1))[0]
+
+    listed, late = ({"type": "function", **tool["function"]} for tool in TOOLS[:2])
+    chat = [_says("user", "Go."), _says("assistant", "Yes."), _says("user", "KEEP_end"), _says("assistant", "Done.")]
+    update = {"type": "configuration_update", "reasoning": {"effort": "high"}}
+    changes = [{"type": "additional_tools", "tools": [late]}, update, _says("user", "Again.")]
+
+    def check(family: Family) -> None:
+        for tools in ([listed], []):
+            old, new = (
+                family.model.prompt_text(tokenised_prompts(ask(items, tools), family.model, 0, 0, 10**6)[0].token_ids)
+                for items in ([*chat, changes[-1]], [*chat, *changes])
+            )
+            start, _, rest = new.partition("KEEP_end")
+            assert start == old.partition("KEEP_end")[0], "differs"
+            assert '"fold"' in rest, "no definition"
+            assert ("function_name" in rest) == (not tools), "how to call"
+
+    _check_all("keep prefix", check)
 
 
 def test_text_grammar_allows_no_call_but_the_chosen():

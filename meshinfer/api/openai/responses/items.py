@@ -8,7 +8,7 @@ single message, so consecutive assistant items are merged. `images.parts` reject
 | messages, also between agents; reasoning              | the same                                              |
 | calls and outputs of tools that the client runs       | calls of functions, and their results                 |
 | records of tools that OpenAI ran                      | their fields, as text of the assistant                |
-| `additional_tools`, `configuration_update`            | their tools (`tools`) and settings (`request`)        |
+| `additional_tools`, `configuration_update`            | the changed tools and effort, at that place           |
 | `compaction_trigger`, `compaction`                    | a request for a summary, and that summary             |
 | what only OpenAI can decrypt; generated images        | a note, and the client gets a warning                 |
 | `reasoning_deadline`                                  | nothing: no model here supports such a deadline.      |
@@ -37,9 +37,10 @@ from meshinfer.api.images.parts import (
     misplaced,
     with_notes,
 )
-from meshinfer.api.openai.responses.tools import offered_tools, shown_name
+from meshinfer.api.openai.responses.tools import InputTools, found_names, shown_name
 from meshinfer.api.parameters.request_fields import parsed_arguments, template_call, text_field
 from meshinfer.api.prompting.billing_line import with_ended_line
+from meshinfer.api.prompting.changes import ConversationChanges
 
 Item = Mapping[str, Any]
 
@@ -85,24 +86,32 @@ def items_of(given: Any) -> tuple[Item, ...]:
 
 
 def template_messages(
-    instructions: str | None, items: Sequence[Item], warnings: list[str] | None = None
+    instructions: str | None,
+    items: Sequence[Item],
+    tools: InputTools,
+    changes: ConversationChanges,
+    reasoning: Sequence[Mapping[str, Any]],
+    warnings: list[str],
 ) -> tuple[dict[str, Any], ...]:
-    """Convert the instructions and the items to chat template messages.
+    """Convert the instructions and the items to chat template messages, and report their `changes`.
 
-    Warnings about content that the model does not get are appended to `warnings` (see `with_notes`).
+    `reasoning` has the template arguments that apply from each item on. Warnings about content that the model does not
+    get are appended to `warnings` (see `with_notes`).
 
     Raises:
         BadParameter: an item is malformed, or unsupported.
     """
     turns: list[list[dict[str, Any]]] = [[{"role": "system", "content": instructions}]] if instructions else []
     for index, item in enumerate(items):
-        message = _message(item, f"input.{index}", [] if warnings is None else warnings)
-        if message is None:
-            continue
-        if turns and _continues(turns[-1][-1], message):
-            turns[-1].append(message)
-        else:
-            turns.append([message])
+        if message := _message(item, f"input.{index}", warnings):
+            message = changes.turn(message)
+            if turns and _continues(turns[-1][-1], message):
+                turns[-1].append(message)
+            else:
+                turns.append([message])
+        tools.apply(item, f"input.{index}")
+        changes.reasoning = reasoning[index]
+        turns += ([each] for each in changes.messages())
     return with_notes([*map(_joined, turns)], warnings)
 
 
@@ -197,7 +206,7 @@ def _built_in_message(item: Item, path: str, warnings: list[str]) -> dict[str, A
             warnings.append(left_out(f"{path}.result", "no model reads the image of an 'image_generation_call'"))
             return _assistant(content=f"[{kind}: {_json(_fields(item, 'result'))}]")
         case "tool_search_output":
-            names = ", ".join(offered_tools((), [item]))
+            names = ", ".join(found_names(item, path))
             text = f"These tools can be called now: {names}" if names else "No tools were found."
             return {"role": "tool", "tool_call_id": call_id, "content": text}
         case _ if kind in _CALLS:

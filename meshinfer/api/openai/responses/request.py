@@ -21,7 +21,7 @@ from meshinfer.api.openai.request import NO_DESCRIPTION, STREAM_OPTIONS, answer_
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages, without_image_data
 from meshinfer.api.openai.responses.output import REPORTED_SAMPLING, BackgroundDialect, ResponsesDialect
 from meshinfer.api.openai.responses.store import Remembered, StoredResponses, values_of
-from meshinfer.api.openai.responses.tools import callable_tools, hosted_tool_warnings, offered_tools
+from meshinfer.api.openai.responses.tools import InputTools, callable_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
 from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, roots_of, unserved_warnings
 from meshinfer.api.parameters.priority import tier_of
@@ -41,6 +41,7 @@ from meshinfer.api.parameters.request_fields import (
 )
 from meshinfer.api.parameters.sampling_options import SamplingOptions, first_budget, supported_sampling, with_sampling
 from meshinfer.api.parameters.unread_fields import refuse_unread, unread_warnings
+from meshinfer.api.prompting.changes import ConversationChanges
 from meshinfer.api.spec.endpoints import EVENTS, JSON, described
 from meshinfer.api.spec.generation_schemas import OpenAiResponse
 from meshinfer.base.units import format_bytes
@@ -204,23 +205,26 @@ class ResponsesApi:
         items = (*earlier, *new)
         if not 0 < len(items) <= MAX_MESSAGES:
             raise BadParameter("input", f"the conversation has {len(items)} items", expected=f"1 to {MAX_MESSAGES}")
-        offered = offered_tools(parsed.tools or (), items)
-        warnings = hosted_tool_warnings(parsed.tools or (), items)
-        messages = template_messages(parsed.instructions, items, warnings)
+        warnings, changes = list[str](), ConversationChanges(_reasoning(parsed))
+        tools, reasoning = InputTools(parsed.tools or (), changes, warnings), list[dict[str, Any]]()
+        for index, item in enumerate(items):
+            parsed = _updated(parsed, item, f"input.{index}", warnings)
+            reasoning.append(_reasoning(parsed))
+        messages = template_messages(parsed.instructions, items, tools, changes, reasoning, warnings)
         if not messages:
             raise BadParameter("input", "'input' has no message", do="add one")
-        parsed = _updated(parsed, items, warnings)
-        if (effort := parsed.reasoning.effort) not in (None, *get_args(_Effort)):
+        offered = tools.offered()
+        if parsed.reasoning.effort not in (None, *get_args(_Effort)):
             warnings.append(left_out("reasoning.effort", "no model has this setting"))
         compacts = items[-1].get("type") == "compaction_trigger"
         choice = "none" if compacts else parsed.tool_choice
         asked = GenerationInput(
             model_id=model_id_of(parsed.model),
             messages=messages,
-            template_arguments=reasoning_arguments(None, effort if effort in get_args(_Effort) else None),
             max_new_tokens=0 if parsed.prompt_cache_options.prewarm else positive_limit(parsed.max_output_tokens),
+            template_arguments=changes.reasoning,
             stops=tuple(parsed.stop or ()),
-            tools=callable_tools(offered, choice, parallel=parsed.parallel_tool_calls),
+            tools=changes.tools(callable_tools(offered, choice, parallel=parsed.parallel_tool_calls)),
             streams_calls=parsed.stream or parsed.background,
             answer_format=None if compacts else answer_format_of(parsed.text.format, "text.format"),
             truncates=parsed.truncation == "auto",
@@ -274,20 +278,21 @@ class ResponsesApi:
         return with_sampling(asked, parsed), dialect
 
 
-def _updated(body: ResponsesBody, items: Sequence[Item], warnings: list[str]) -> ResponsesBody:
-    """`body` with the settings of the latest `configuration_update` items."""
-    for index, item in enumerate(items):
-        if item.get("type") != "configuration_update":
-            continue
-        path = f"input.{index}"
-        update = validated(_Update, without_nulls(item), path)
-        if (effort := update.reasoning.get("effort")) in get_args(_Effort):
-            body = body.model_copy(update={"reasoning": body.reasoning.model_copy(update={"effort": effort})})
-        elif effort is not None:
-            warnings.append(left_out(f"{path}.reasoning.effort", "no model has this setting"))
-        if update.text.format is not None:
-            body = body.model_copy(update={"text": update.text})
-    return body
+def _updated(body: ResponsesBody, item: Item, path: str, warnings: list[str]) -> ResponsesBody:
+    """`body` with the settings of `item`, if that is a `configuration_update`."""
+    if item.get("type") != "configuration_update":
+        return body
+    update = validated(_Update, without_nulls(item), path)
+    if (effort := update.reasoning.get("effort")) in get_args(_Effort):
+        body = body.model_copy(update={"reasoning": body.reasoning.model_copy(update={"effort": effort})})
+    elif effort is not None:
+        warnings.append(left_out(f"{path}.reasoning.effort", "no model has this setting"))
+    return body if update.text.format is None else body.model_copy(update={"text": update.text})
+
+
+def _reasoning(body: ResponsesBody) -> dict[str, Any]:
+    effort = body.reasoning.effort
+    return reasoning_arguments(None, effort if effort in _REPORTED_EFFORTS else None)
 
 
 def _outlasts_compaction(item: Item) -> bool:

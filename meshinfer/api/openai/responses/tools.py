@@ -24,8 +24,9 @@ from meshinfer.api.dialect import Tools
 from meshinfer.api.errors import BadParameter, UnsupportedParameter
 from meshinfer.api.http.validation import shown, validated, what_is
 from meshinfer.api.images.parts import left_out
-from meshinfer.api.openai.tools import MAX_TOOLS, FunctionDefinition, chosen
+from meshinfer.api.openai.tools import MAX_TOOLS, FunctionDefinition, chosen, for_template
 from meshinfer.api.parameters.request_fields import parsed_arguments, without_nulls
+from meshinfer.api.prompting.changes import ConversationChanges
 from meshinfer.text.tokens.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.parser import CallDelta, ToolCall
 
@@ -86,42 +87,63 @@ def shown_name(name: str, namespace: Any) -> str:
     return f"{namespace}__{name}" if isinstance(namespace, str) and namespace else name
 
 
-def offered_tools(tools: Sequence[Any], items: Sequence[Mapping[str, Any]] = ()) -> dict[str, Offered]:
-    """Return the available tools by their name in the prompt, applying the tool updates in `items`.
+class InputTools:
+    """The tools that a request and its items declare. It reports to `changes` which of them the model may call.
 
-    Raises:
-        BadParameter: a definition is malformed, or there are too many.
-        UnsupportedParameter: a tool's type is unsupported, or all tools are hosted by OpenAI.
+    Its methods raise BadParameter if a definition is malformed, or of an unsupported type. Each tool that OpenAI hosts,
+    such as web search, is left out and adds to `warnings`.
     """
-    changes = [*_changes(tools, items)]
-    if tools and len(changes) == len(tools) and all(map(_is_hosted, tools)):
-        what = f"{shown(tools[0]['type'])} is a tool hosted by OpenAI, which is not supported"
-        raise UnsupportedParameter("tools", what, do="define a function that your program runs")
-    known: dict[str, Offered] = {}
-    removed: set[str] = set()
-    for change, tool, path in changes:
-        if change == "clear":
-            removed.update(known)
-        elif change == "remove":
-            removed.update(_referred(tool, path, known))
-        elif change == "restore":
-            removed.difference_update(_referred(tool, path, known))
-        elif not _is_hosted(tool):
-            for offered in _offered(tool, path, None):
-                known[offered.function.name] = offered
-                removed.discard(offered.function.name)
-    if len(known) - len(removed) > MAX_TOOLS and len(changes) > len(tools):
-        raise BadParameter("input", f"'input' declares {len(known)} tools", expected=f"at most {MAX_TOOLS}")
-    return {name: offered for name, offered in known.items() if name not in removed}
+
+    def __init__(self, tools: Sequence[Any], changes: ConversationChanges, warnings: list[str]) -> None:
+        self._tools, self._changes, self._warnings = tools, changes, warnings
+        self._known: dict[str, Offered] = {}
+        self._has_items = False
+        for index, tool in enumerate(tools):
+            self._define(tool, f"tools.{index}")
+
+    def apply(self, item: Mapping[str, Any], path: str) -> None:
+        """Follow an item of the input, if it changes the tools."""
+        for change, tool, where in _changes(item, path):
+            self._has_items = True
+            if change == "define":
+                self._define(tool, where)
+                continue
+            for name in [*self._changes.available] if change == "clear" else _referred(tool, where, self._known):
+                if change == "restore":
+                    self._changes.offer(for_template(self._known[name].function))
+                else:
+                    self._changes.remove(name)
+
+    def _define(self, tool: Any, path: str) -> None:
+        if _is_hosted(tool):
+            self._warnings.append(left_out(path, f"only OpenAI runs {shown(tool['type'])}"))
+        for name, offered in offered_tools(tool, path).items():
+            self._known[name] = offered
+            self._changes.offer(for_template(offered.function))
+
+    def offered(self) -> dict[str, Offered]:
+        """Return the available tools by their name in the prompt, after the last item.
+
+        Raises:
+            BadParameter: there are too many, or all are hosted by OpenAI.
+        """
+        names = self._changes.available
+        if self._tools and not self._has_items and all(map(_is_hosted, self._tools)):
+            what = f"{shown(self._tools[0]['type'])} is a tool hosted by OpenAI, which is not supported"
+            raise UnsupportedParameter("tools", what, do="define a function that your program runs")
+        if len(names) > MAX_TOOLS and self._has_items:
+            raise BadParameter("input", f"'input' declares {len(names)} tools", expected=f"at most {MAX_TOOLS}")
+        return {name: self._known[name] for name in names}
 
 
-def hosted_tool_warnings(tools: Sequence[Any], items: Sequence[Mapping[str, Any]] = ()) -> list[str]:
-    """Return a warning for each OpenAI-hosted tool, such as web search, because the model is not offered those."""
-    return [
-        left_out(path, f"only OpenAI runs {shown(tool['type'])}")
-        for change, tool, path in _changes(tools, items)
-        if change == "define" and _is_hosted(tool)
-    ]
+def offered_tools(tool: Any, path: str) -> dict[str, Offered]:
+    """The functions that one tool of a request stands for, by their name in the prompt. Raises BadParameter."""
+    return {} if _is_hosted(tool) else {each.function.name: each for each in _offered(tool, path, None)}
+
+
+def found_names(item: Mapping[str, Any], path: str) -> list[str]:
+    """The names of the functions in a `tool_search_output`."""
+    return [name for tool, where in _entries(item, "tools", path) for name in offered_tools(tool, where)]
 
 
 def _is_hosted(tool: Any) -> bool:
@@ -132,15 +154,11 @@ _Change = tuple[Literal["define", "restore", "remove", "clear"], Any, str]
 """A change to the set of tools: the action, the tool or a reference to it, and its path in the request."""
 
 
-def _changes(tools: Sequence[Any], items: Sequence[Mapping[str, Any]]) -> Iterator[_Change]:
-    for index, tool in enumerate(tools):
-        yield "define", tool, f"tools.{index}"
-    for index, item in enumerate(items):
-        if item.get("type") in ("additional_tools", "tool_search_output"):
-            for tool, path in _entries(item, "tools", f"input.{index}"):
-                yield "define", tool, path
-        elif item.get("type") == "configuration_update" and item.get("tools") is not None:
-            yield from _update(item["tools"], f"input.{index}.tools")
+def _changes(item: Mapping[str, Any], path: str) -> Iterator[_Change]:
+    if item.get("type") in ("additional_tools", "tool_search_output"):
+        yield from (("define", tool, where) for tool, where in _entries(item, "tools", path))
+    elif item.get("type") == "configuration_update" and item.get("tools") is not None:
+        yield from _update(item["tools"], f"{path}.tools")
 
 
 def _update(update: Any, path: str) -> Iterator[_Change]:
