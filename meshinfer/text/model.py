@@ -72,6 +72,7 @@ from meshinfer.text.templates.late_changes import (
     arguments_in_turn,
     reasoning_notes,
     spliced,
+    tools_introduction,
     with_changes_in_turns,
 )
 from meshinfer.text.templates.mlx_lm_files import function_template, tokenizer_defaults
@@ -354,8 +355,8 @@ class TextModel(TextSide):
 
         arguments = arguments_in_turn(guarded, shield.guard(template_arguments or {}))
         with _clock_at((template_arguments or {}).get(TEMPLATE_TIME)):
-            notes = reasoning_notes(partial(render_with, None), arguments, self._special_words)
-            describe = partial(turns.description, has_others=bool(tools))
+            notes = reasoning_notes(partial(render_with, None), arguments, self._without_special)
+            describe = partial(self._late_tools_text, arguments=arguments[0], has_others=bool(tools))
             moves_system = go is not None and {"system", "messages"} <= go.names
             chat = with_changes_in_turns(guarded, describe, notes, cut, moves_system=moves_system)
             if not tools and any(each.get(NEW_TOOLS) for each in given) and self.has_unknown_call_format:
@@ -368,6 +369,24 @@ class TextModel(TextSide):
         else:
             ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens, cache_salt)
         return self._with_start(ids) if self._begins_chats or go else ids
+
+    def _late_tools_text(self, tools: Sequence[Any], arguments: Arguments, *, has_others: bool) -> str:
+        """The text that defines `tools` in the middle of a conversation.
+
+        It is the template's own introduction, if that shows how to call them. With shorter words SmolLM3 calls them
+        less often, and never if they are its first tools.
+        """
+        turns, start = self._turns_with_tools, self.call_format.start.strip()
+        if start:
+            text = tools_introduction(
+                lambda listed, chat: turns.render(chat, listed, arguments), tools, self._without_special
+            )
+            if start in text and all(tool["function"]["name"] in text for tool in tools):
+                return text
+        return turns.description(tools, has_others=has_others)
+
+    def _without_special(self, text: str) -> str:
+        return self._special_words.replace(text, lambda _: "\n")
 
     def _with_reasoning(
         self, template: Template, messages: list[Message], arguments: Arguments

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
-from meshinfer.text.templates.chat_template import WordFinder
+from meshinfer.base.sequences import shared_length
 from meshinfer.text.templates.conversation import Message
 
 NEW_TOOLS = "meshinfer_tools"
@@ -34,17 +34,22 @@ def arguments_in_turn(messages: Sequence[Message], latest: Arguments) -> list[Ar
     return [*(others | each[EARLIER_REASONING] for each in messages if EARLIER_REASONING in each), latest]
 
 
+def tools_introduction(
+    render: Callable[[Sequence[Any] | None, list[Message]], str], tools: Sequence[Any], plain: Callable[[str], str]
+) -> str:
+    """The lines with which the template introduces `tools` at the start of a conversation."""
+    old, new = (_opening(render(each, _PROBE), plain) for each in (None, tools))
+    start = shared_length(old, new)
+    return "\n".join(new[start : len(new) - shared_length(old[start:][::-1], new[start:][::-1])]).strip()
+
+
 def reasoning_notes(
-    render: Callable[[list[Message], Arguments], str], arguments: Sequence[Arguments], special: WordFinder
+    render: Callable[[list[Message], Arguments], str], arguments: Sequence[Arguments], plain: Callable[[str], str]
 ) -> Iterator[str]:
     """Yield a text for each change of `arguments`: the lines that the template would now write at the start."""
-
-    def opening(given: Arguments) -> list[str]:
-        text = render(_PROBE, given).partition("probe_2")[0].replace("probe_1", "\n")
-        return [*filter(None, map(str.strip, special.replace(text, lambda _: "\n").splitlines()))]
-
-    for (old, new), given in zip(pairwise(_each_once(opening, arguments)), arguments[1:], strict=True):
-        added = "\n".join(line for line in new if line not in old)
+    openings = _each_once(lambda given: _opening(render(_PROBE, given), plain), arguments)
+    for (old, new), given in zip(pairwise(openings), arguments[1:], strict=True):
+        added = "\n".join(line for line in new if line.strip() and line not in old)
         # Some templates express a lower effort only by leaving out their request for a higher one.
         level = given.get("reasoning_effort") if given.get("enable_thinking") else "none"
         yield added or (f"Reasoning effort: {level}" if old != new else "")
@@ -90,6 +95,11 @@ def spliced(render: Callable[[Arguments], str], arguments: Sequence[Arguments], 
     if any(len(parts) != len(versions) for parts in versions):  # the template has dropped or repeated a message
         return "".join(versions[-1])
     return "".join(parts[index] for index, parts in enumerate(versions))
+
+
+def _opening(prompt: str, plain: Callable[[str], str]) -> list[str]:
+    """The lines that the template wrote before the question of `_PROBE`. `plain` removes special tokens."""
+    return plain(prompt.partition("probe_2")[0].replace("probe_1", "\n")).split("\n")
 
 
 def _each_once(function: Callable[[Arguments], list[str]], arguments: Sequence[Arguments]) -> list[list[str]]:

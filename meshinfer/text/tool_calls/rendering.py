@@ -50,10 +50,10 @@ To call a function, write its name and its arguments in exactly this form:
 The results come in the next message. Without a need for a function, answer as usual."""
 
 _ADDITION = """\
-You can now also call these functions, in the same way as the others:
 <tools>
 {tools}
-</tools>"""
+</tools>
+Call these functions in the same way as the others."""
 
 _CACHED_TOOLS = 512
 """Number of adapted tools to cache. Clients resend their tools, and adapting one takes up to four renderings."""

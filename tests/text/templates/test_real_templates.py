@@ -351,8 +351,8 @@ def test_late_changes_keep_the_prefix():
             )
             start, _, rest = new.partition("KEEP_end")
             assert start == old.partition("KEEP_end")[0], "differs"
-            assert '"fold"' in rest, "no definition"
-            assert ("function_name" in rest) == (not tools), "how to call"
+            assert "fold" in rest, "no definition"
+            assert tools or family.model.call_format.start.strip() in rest, "no format of calls"
 
     _check_all("keep prefix", check)
 

@@ -156,7 +156,8 @@ _Change = tuple[Literal["define", "restore", "remove", "clear"], Any, str]
 
 def _changes(item: Mapping[str, Any], path: str) -> Iterator[_Change]:
     if item.get("type") in ("additional_tools", "tool_search_output"):
-        yield from (("define", tool, where) for tool, where in _entries(item, "tools", path))
+        for tool, where in _entries(item, "tools", path):
+            yield "define", tool, where
     elif item.get("type") == "configuration_update" and item.get("tools") is not None:
         yield from _update(item["tools"], f"{path}.tools")
 
