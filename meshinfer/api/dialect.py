@@ -132,7 +132,7 @@ class GenerationInput:
     keeps_documents: bool = False
     """With `truncates`: never drop a user's message that has a document or an image."""
     cache_id: str = ""
-    """Separates the request's blocks on disk from those of its key's other chats (`prefix_cache.blocks.chat_salt`)."""
+    """Gives the request's chat its own KV blocks on disk (`prefix_cache.blocks.chat_salt`)."""
     suffix: str = ""
     """The text after the completion. With it, `prompts` are the texts before the completion (fill-in-the-middle)."""
     dry_breakers: tuple[str, ...] = ()

@@ -75,7 +75,7 @@ class RequestContext:
     # The following fields are shared by all requests of an agent.
     dates: ConversationDates = field(default_factory=ConversationDates)
     chat_dates: ConversationDates = field(default_factory=ConversationDates)
-    """Those of chats with a `cache_id`. They stay in memory, because such a chat must be able to leave all disks."""
+    """The start dates of chats with a `cache_id`. They stay in memory, so that a deleted chat leaves none on disk."""
     recent_prompts: RecentPrompts = field(default_factory=RecentPrompts)
     told: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
     """The template warnings that were already sent, as (model id, warning) pairs."""

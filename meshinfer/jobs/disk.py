@@ -75,7 +75,7 @@ class DiskStore(CopyStore):
         self._in_file = {*rows.states, *rows.journals}
         """The copies that may have rows in the file. A write that reports a failure may still have been committed."""
         self._deleted: dict[str, bool] = {}
-        """Those of them that are gone from the store, and whether they were deleted rather than evicted."""
+        """The copies that have left the store, and whether each was deleted rather than evicted."""
         for name, size in rows.part_sizes.items():
             self._file.hold(ValuePart(name, b"", size))
         for handle in sorted(self._in_file):

@@ -370,7 +370,7 @@ class ReplicatedRequests(DetachedRequests):
         return remain
 
     async def _follow_keys(self) -> None:
-        """When a client first calls, use its key: to unseal its copies, and to lock those of earlier releases."""
+        """At a client's first call, unseal its copies with its key, and lock its copies from earlier releases."""
         changes = self.owners.changes.watch(from_start=True)
         async for _ in changes:
             self._unsealing.ask_soon(self._ledger.peers)

@@ -1,6 +1,6 @@
 """The fields that OpenAI's chat completions and legacy completions have in common, and their conversion. Pure.
 
-Unknown fields are rejected. `unread_fields` decides about those of other servers. Null means absent.
+Unknown fields are rejected. `unread_fields` handles other servers' extensions. Null means absent.
 """
 
 from __future__ import annotations

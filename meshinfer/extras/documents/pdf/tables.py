@@ -53,7 +53,7 @@ class TableText:
     """If its cells are drawn: how far from the frame's left side each column begins."""
 
     def is_near(self, points: Sequence[tuple[float, float]]) -> bool:
-        """Whether several points are in the table or just above it, as those of turned headers are."""
+        """Whether several points lie in the table or just above it, where rotated headers stand."""
         left, right, size = min(self.words).left, right_edge(self.words), self.words[0].size
         top, bottom = (edge(word.baseline for word in self.words) for edge in (min, max))
         return sum(left - 2 * size < x < right and top - 5 * size < y < bottom for x, y in points) > 1
