@@ -27,8 +27,8 @@ pytestmark = [pytest.mark.ci, pytest.mark.root, pytest.mark.skipif(bool(_MISSING
 
 STRANGER, GUEST = ApiRole.STRANGER, ApiRole.GUEST
 IPV4, IPV6 = "10.79.0.1", "[fd79::1]"
-ROUTES = {name: role for name, role in ACCESS.items() if name != "POST /page/sign-in"}
-"""Signing in takes its key from the body, and has its own test."""
+ROUTES = {name: role for name, role in ACCESS.items() if not name.startswith("POST /page/sign-")}
+"""Signing in takes its key from the body, and signing out revokes the cookie. Both have their own test."""
 PROXIES = {
     8001: "proxy_set_header X-Forwarded-For $remote_addr;",
     8002: "proxy_set_header Host $http_host;",
@@ -161,6 +161,10 @@ def test_a_cookie_and_a_token_have_a_guests_rights(room: Room) -> None:
     for headers in (page | cookie, {"origin": "http://10.79.0.9:52415"} | bearer(token)):
         assert room.phone.refusals(room.url(), headers) == refused_to(GUEST)
     assert room.phone.refusals(room.url(), cookie | {"origin": f"http://{IPV4}:8080"}) == dict.fromkeys(ROUTES, 403)
+
+    assert room.phone.ask("POST", f"{room.url()}/page/sign-out", page | cookie).is_success
+    for headers in (page | cookie, page | bearer(token)):
+        assert room.phone.ask("GET", f"{room.url()}/v1/models", headers).status_code == 401
 
 
 def test_a_foreign_origin_needs_a_key_on_both_machines(room: Room) -> None:
