@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial, wraps
 
@@ -16,7 +14,7 @@ from starlette.types import ASGIApp
 
 from meshinfer.api.admin.bench import adapt_bench
 from meshinfer.api.admin.metrics import Metrics
-from meshinfer.api.admin.recent_requests import RecentRequests, client_key, client_name
+from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.anthropic.request import adapt_count, adapt_messages
 from meshinfer.api.attachments import AttachmentReaders
 from meshinfer.api.backend import Backend
@@ -27,39 +25,32 @@ from meshinfer.api.decisions.questions import DecisionInput
 from meshinfer.api.detached.generation import DetachedGeneration
 from meshinfer.api.detached.routes import DetachedApi
 from meshinfer.api.detached.worker import DetachedWorker, RequestOrder
-from meshinfer.api.dialect import Adapter, GenerationInput, RequestFacts
+from meshinfer.api.dialect import Adapter, GenerationInput
 from meshinfer.api.documents import Documents
 from meshinfer.api.embeddings.routes import EmbeddingsApi
 from meshinfer.api.generation import Generation
-from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.budget import RequestBudget, account_of
 from meshinfer.api.http.response import GenerationResponse
 from meshinfer.api.images.parts import attachments_in
 from meshinfer.api.images.reader import ImageReader
 from meshinfer.api.in_flight import InFlight
-from meshinfer.api.naming.model_lookup import import_if_needed, known_model, model_with_id, names_in, up_to_date
+from meshinfer.api.naming.model_lookup import import_if_needed, up_to_date
 from meshinfer.api.naming.model_names import MeantModel, plain_name
 from meshinfer.api.ollama.response import adapt_ollama_chat, adapt_ollama_generate
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.completions import adapt_completion
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.openai.responses.store import RESPONSES, StoredResponses
-from meshinfer.api.parameters.model_defaults import given_parameters
-from meshinfer.api.parameters.priority import priority_of
-from meshinfer.api.parameters.request_fields import allows_storing, tenant_of
 from meshinfer.api.preparation import RequestContext
 from meshinfer.api.prompting.conversation_dates import ConversationDates
 from meshinfer.api.prompting.tokenize import TokenisingApi
-from meshinfer.api.security.client_keys import client_key_id, needs_owner
-from meshinfer.base.errors import BadInput, NotFound
+from meshinfer.api.received import ReceivedRequest, receive_request
+from meshinfer.api.security.client_keys import client_key_id
+from meshinfer.base.errors import NotFound
 from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.config import Settings
-from meshinfer.models.catalogue import parse_model_name
 from meshinfer.prefix_cache.store import cache_directory
 from meshinfer.text.library import TextLibrary
-
-SHORT_BYTES = 8192
-"""Request bodies below this size are adapted on the event loop. That takes under 1 ms, like starting a thread."""
 
 # Matches a request id (32 hex digits) or its public hash (16), after an optional prefix such as `chatcmpl-`.
 _REQUEST_ID = re.compile(r"(?:[a-z]+[-_])?(?:([0-9a-f]{32})|([0-9a-f]{16}))")
@@ -125,87 +116,50 @@ class InferenceApi:
         ]
 
     def _endpoint(self, path: str, adapt: Adapter) -> Callable[[Request], Awaitable[ASGIApp]]:
-        # Short bodies are normally adapted on the event loop. `/v1/responses` and `/api/generate` always use a thread,
-        # because their short bodies can refer to a long earlier conversation.
-        is_self_contained = path not in (RESPONSES, "/api/generate")
-
         # The endpoint inherits the adapter's docstring and OpenAPI description.
         @wraps(adapt, assigned=("__doc__",))
         async def respond(request: Request) -> ASGIApp:
-            given = await read_json_object(request, self._settings.api_body_limit_bytes)
-            name = given.get("model")
-            name = name if isinstance(name, str) else ""  # the adapter rejects a non-string model later
-            model = await (model_with_id if adapt is adapt_bench else known_model)(self._backend, name)
-            if adapt is not adapt_bench:  # a benchmark names its model by id, so no name needs checking
-                names_in(self._backend).require_usable(name, model)
-            body = {**given, "model": _for_adapter(name, model)} if model else given
-            request_id, as_delta = request.state.request_id, self._settings.api_heartbeat_as_delta
-            own_name, key_id = name if model and model.own else "", client_key_id(request)
-            stores_cache = allows_storing(given, request.headers.getlist("cache-control"))
-            model_id = model.model_id if model else ""
-            facts = RequestFacts(request_id, int(time.time()), as_delta, name, own_name, key_id, model_id, stores_cache)
-            account = account_of(request)
-            if path == RESPONSES:
-                await self._responses.memory.fetch_referred(given, key_id)
-                await account.reserve(self._responses.memory.referred_bytes(given, key_id))
-            if is_self_contained and int(request.headers.get("content-length", SHORT_BYTES)) < SHORT_BYTES:
-                generation_input, dialect = adapt(body, facts)
-            else:  # in a thread, because 10,000 messages or a million token ids take 0.2 s
-                generation_input, dialect = await account.in_thread(adapt, body, facts)
-            if key_id:
-                if generation_input.unload:
-                    raise needs_owner("unload a model", key_id)
-                # A client key's keep-alive is ignored rather than rejected, because apps send it with every request.
-                generation_input = replace(generation_input, keep_alive_seconds=None)
-            if model:
-                generation_input = replace(generation_input, model_id=model.model_id)
-                await self._provide(model, generation_input, may_store=not key_id)
-                self._backend.registry.last_used[model.model_id] = plain_name(name)
-            context = replace(
-                self._shared_context,
-                client=client_key(request),
-                stores_cache=stores_cache,
-                tenant=tenant_of(given),
-                own_settings=model.settings if model else self._shared_context.own_settings,
-                given=given_parameters(given),
-                priority=getattr(request.state, "priority", None) or priority_of(given, is_guest=bool(key_id)),
-                account=account,
-            )
-            program = request.headers.get("user-agent", "")
-            if generation_input.is_detached:
-                truncates = generation_input.truncates or (
-                    generation_input.may_truncate and self._settings.truncate_chats
-                )
-                facts = replace(facts, model_id=generation_input.model_id)
-                order = RequestOrder(path, facts, context.client, client_name(program), context.own_settings, truncates)
-                return await self._detached.start(order, body, generation_input, dialect, account)
-            generation = (DecisionGeneration if isinstance(generation_input, DecisionInput) else Generation)(
-                generation_input,
-                request_id,
-                self._backend,
-                self._library,
-                self._settings,
-                self._metrics,
-                self._readers,
-                client_key_id=key_id,
-                context=context,
-            )
-            generation.progress.route = request.url.path
-            generation.progress.client = client_name(program)
-            # Codex recognises a context overflow only in a `response.failed` event; other clients expect an HTTP
-            # status.
-            is_codex = path == RESPONSES and "codex" in f"{program} {request.headers.get('originator')}".lower()
-            return GenerationResponse(
-                request_id,
-                generation,
-                dialect,
-                self._in_flight,
-                self._settings,
-                streams_context_error=is_codex,
-                until_stored=self._requests.until_saved,
-            )
+            received = await receive_request(request, path, adapt, self._backend, self._settings, self._responses)
+            if model := received.model:
+                await self._provide(model, received.input, may_store=not client_key_id(request))
+                self._backend.registry.last_used[model.model_id] = plain_name(received.name)
+            context = received.context(self._shared_context)
+            return await self._detach(received, context) if received.input.is_detached else self._run(received, context)
 
         return respond
+
+    async def _detach(self, received: ReceivedRequest, context: RequestContext) -> ASGIApp:
+        """Start a request that is replicated, so that it outlives its connection and this node."""
+        asked = received.input
+        truncates = asked.truncates or (asked.may_truncate and self._settings.truncate_chats)
+        facts = replace(received.facts, model_id=asked.model_id)
+        order = RequestOrder(received.path, facts, context.client, received.client, context.own_settings, truncates)
+        return await self._detached.start(order, received.body, asked, received.dialect, account_of(received.request))
+
+    def _run(self, received: ReceivedRequest, context: RequestContext) -> ASGIApp:
+        """Create the response of a request that ends with its connection."""
+        request_id = received.request.state.request_id
+        generation = (DecisionGeneration if isinstance(received.input, DecisionInput) else Generation)(
+            received.input,
+            request_id,
+            self._backend,
+            self._library,
+            self._settings,
+            self._metrics,
+            self._readers,
+            client_key_id=client_key_id(received.request),
+            context=context,
+        )
+        generation.progress.route, generation.progress.client = received.request.url.path, received.client
+        return GenerationResponse(
+            request_id,
+            generation,
+            received.dialect,
+            self._in_flight,
+            self._settings,
+            streams_context_error=received.is_from_codex,
+            until_stored=self._requests.until_saved,
+        )
 
     async def _provide(self, model: MeantModel, generation_input: GenerationInput, *, may_store: bool) -> None:
         """Import the model from another program's store, such as Ollama's, if the request has to run it.
@@ -243,14 +197,3 @@ class InferenceApi:
                 do="send this to the node that received the request; complete responses cannot be cancelled",
             )
         return JSONResponse({"id": named, "cancelled": True})
-
-
-def _for_adapter(name: str, model: MeantModel) -> str:
-    """Return the model name to pass to an adapter, which repeats it in the response.
-
-    Adapters can parse only catalogue and hub names, so any other name is replaced by the model's id.
-    """
-    with suppress(BadInput):
-        if parse_model_name(name) == model.model_id:
-            return name
-    return model.model_id

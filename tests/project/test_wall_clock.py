@@ -21,7 +21,7 @@ MAY_READ_IT = {
     "api/security/sign_outs.py": "a sign-out is kept until its cookie has expired, also across restarts",
     "api/security/page_tokens.py": "expiry of a page's token, which other nodes check; it tolerates days of clock skew",
     "api/admin/events.py": "times that the page shows",
-    "api/inference.py": "creation time of responses, a field of the OpenAI API",
+    "api/received.py": "creation time of responses, a field of the OpenAI API",
     "api/openai/responses/output.py": "completion time of responses, a field of the OpenAI API",
     "api/admin/recent_warnings.py": "times that the page shows",
     "api/ollama/models.py": "time of unloading, a field of Ollama's API",
