@@ -74,7 +74,7 @@ class AgentBackend:
         """
         self._services = services
         self._this_node = services.this_node
-        self._waits, self._choices = services.planner.node_waits, services.planner_client.choices
+        self._waits, self._choices = services.planner.node_waits, services.placer.choices
         self._text_directory = text_directory
         self._members, self._join_code, self._warnings = members, join_code, warnings
         self._remove_model, self._remote_pulls = remove_model, remote_pulls
@@ -172,7 +172,7 @@ class AgentBackend:
         return self._this_node.mesh.dropouts()
 
     def interruptions(self) -> list[Interruption]:
-        reports = self._services.planner_client.interruptions.all()
+        reports = self._services.placer.interruptions.all()
         reported = {each.model_id for each in reports}
         return reports + [each for each in self._services.chosen_returns.reports() if each.model_id not in reported]
 
@@ -200,16 +200,16 @@ class AgentBackend:
         return (await self._this_node.hub_models.get(model_id)).model
 
     async def usable_context(self, model_id: ModelId) -> int:
-        return await self._services.planner_client.growth.usable_context(model_id, await self.model_card(model_id))
+        return await self._services.placer.growth.usable_context(model_id, await self.model_card(model_id))
 
     async def context_with_absent(self, model_id: ModelId) -> tuple[int, list[str]]:
-        return await self._services.planner_client.growth.context_with_absent(await self.model_card(model_id))
+        return await self._services.placer.growth.context_with_absent(await self.model_card(model_id))
 
     async def context_obstacle(self, model_id: ModelId, tokens: int) -> NoRoom | None:
         known = self.topology().by_id.keys() | self._waits.absences().absent.keys()
         members = self.roster.roster.members if self.roster else ()
         unseen = [each.called for each in members if each.node_id not in known and not each.main_node_id]
-        return await self._services.planner_client.growth.obstacle(await self.model_card(model_id), tokens, unseen)
+        return await self._services.placer.growth.obstacle(await self.model_card(model_id), tokens, unseen)
 
     async def text_directory(self, model_id: ModelId) -> Path:
         try:
@@ -263,7 +263,7 @@ class AgentBackend:
 
     async def previews(self, place: Place, assumed: Sequence[Change] = ()) -> Preview:
         request = Place(place.model_id, place.workload, place.constraints, replaces=place.replaces)
-        return await self._services.planner_client.eviction.preview(request, assumed)
+        return await self._services.placer.eviction.preview(request, assumed)
 
     async def with_losses(self, preview: Preview, assumed: Sequence[Change]) -> Preview:
         return await with_losses(self._this_node, preview, self._waits.absences(), assumed)
@@ -277,7 +277,7 @@ class AgentBackend:
         return await losses_now(self._this_node, self._waits.absences())
 
     async def place(self, place: Place) -> Instance:
-        instance = await self._services.planner_client.load(place)
+        instance = await self._services.placer.loader.load(place)
         await self._choices.placed(place, instance.placement)
         return instance
 
@@ -285,19 +285,19 @@ class AgentBackend:
         await self._services.sessions.load(load)
 
     async def remember(self, place: Place) -> None:
-        await self._services.planner_client.loads.remember(place)
+        await self._services.placer.loads.remember(place)
         await self._choices.remember(place)
 
     async def forget(self, model_id: ModelId) -> bool:
         await self._choices.forget(model_id)
-        return await self._services.planner_client.note_unload(model_id)
+        return await self._services.placer.loader.note_unload(model_id)
 
     async def delete(self, instance_id: InstanceId) -> Deleted:
         instance = self._this_node.instance(instance_id)
-        freed, unconfirmed = await self._services.planner_client.delete(instance_id)
+        freed, unconfirmed = await self._services.placer.client.delete(instance_id)
         if instance:
             await self._choices.forget(instance.placement.model_id)
-            await self._services.planner_client.note_unload(instance.placement.model_id, was_loaded=True)
+            await self._services.placer.loader.note_unload(instance.placement.model_id, was_loaded=True)
         return Deleted(instance_id, freed, unconfirmed)
 
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:

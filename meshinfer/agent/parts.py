@@ -278,7 +278,7 @@ class AgentParts:
         )
         self.services = services = Services.of(this_node)
 
-        preview = partial(services.planner.preview, pulls=True)
+        preview = partial(services.planner.previews.preview, pulls=True)
         self.spreading = Spreading(this_node, preview, files, exchange, store, self._get_model)
         get, spread = (
             SingleDownload(transport.node_id, mesh.topology, each).get
@@ -337,7 +337,7 @@ class AgentParts:
         try:
             await self.files.get(model_id, progress)
         except FileInUse:  # a runner has the old version open
-            if not await self.services.planner_client.free_if_idle(model_id):
+            if not await self.services.placer.client.free_if_idle(model_id):
                 raise
             await self.files.get(model_id, progress)
         await self._announce_models()

@@ -32,8 +32,8 @@ from meshinfer.placement.moves.restorations import Restorations
 from meshinfer.placement.moves.to_chosen import ChosenReturns
 from meshinfer.placement.moves.to_faster import SlowPlacements
 from meshinfer.placement.moves.voluntary import VoluntaryMoves
-from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.placement.planner_service import PlannerService
+from meshinfer.placement.services import PlacementServices
 from meshinfer.seats.service import SeatService
 from meshinfer.sessions.runner_channels import RunnerChannels
 from meshinfer.sessions.service import DRAIN_SECONDS, Sessions
@@ -65,7 +65,7 @@ class Services(NamedTuple):
     this_node: ThisNode
     seats: SeatService
     planner: PlannerService
-    planner_client: PlannerClient
+    placer: PlacementServices
     channels: RunnerChannels
     sessions: Sessions
     demand: Demand
@@ -97,23 +97,23 @@ class Services(NamedTuple):
         waits = BlockWaits(this_node, SeatBlocks(this_node, cache_sync.exchange, seats.runners.block_format))
         planner = PlannerService(this_node, seats, waits)
         registry = ReplicatedRegistry(this_node)
-        client = PlannerClient(this_node, planner, registry)
+        placer = PlacementServices.of(this_node, planner, registry)
         seats.backups.expected_cards = planner.node_waits.expected_cards
         channels = RunnerChannels(this_node, seats.runners.channels)
-        calls = PrefillCalls(this_node, channels, seats.helping.ask, cache_sync.exchange.copy, client.extras.grow)
-        sessions = Sessions(this_node, client, channels, waits, calls)
-        demand = Demand(this_node, client, seats.sessions, seats.running_sessions)
+        calls = PrefillCalls(this_node, channels, seats.helping.ask, cache_sync.exchange.copy, placer.extras.grow)
+        sessions = Sessions(this_node, placer, channels, waits, calls)
+        demand = Demand(this_node, placer, seats.sessions, seats.running_sessions)
         cache = CacheControl(this_node, seats.runners.clear_caches)
-        services = seats, planner, client, channels, sessions, demand, cache, cache_sync, waits, registry
+        services = seats, planner, placer, channels, sessions, demand, cache, cache_sync, waits, registry
         pausing = Pausing(this_node, cache, detached, batches)
         checks = LayerChecks(this_node, seats.runners, cache)
 
         def deleted(deletion: Deletion) -> None:
-            client.deleted(deletion)
+            placer.loader.deleted(deletion)
             checks.deleted(deletion)
 
         seats.on_deletion = deleted
-        returns = ChosenReturns(this_node, planner, client.choices)
+        returns = ChosenReturns(this_node, planner, placer.choices)
         return cls(this_node, *services, pausing, returns, detached, batches, checks, MeshLogs(this_node))
 
     def is_working(self) -> bool:
@@ -181,7 +181,7 @@ class Services(NamedTuple):
         caches_deadline = trio.current_time() + CACHES_SECONDS
 
         async def hand_over(instance: Instance) -> None:
-            if await self.planner_client.hand_overs.hand_over(instance):
+            if await self.placer.hand_overs.hand_over(instance):
                 handed_over.append(instance)
             else:
                 kept.add(instance.instance_id)
@@ -208,25 +208,16 @@ class Services(NamedTuple):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(follow_activity, self.this_node, self._is_active, name="dormancy")
             nursery.start_soon(self.seats.run, name="seats")
-            nursery.start_soon(self.planner_client.repairs.run, name="repairs")
-            nursery.start_soon(self.planner_client.placing.run, name="placements for requests")
-            nursery.start_soon(self.planner_client.eviction.claims.run, name="claims on memory")
-            nursery.start_soon(self.planner.node_waits.run, name="absent nodes")
-            nursery.start_soon(self.planner_client.loads.run, self.planner_client.restore, name="remembered loads")
-            delete = partial(self.planner.delete, is_automatic=True)
-            nursery.start_soon(self.planner_client.load_records.run, delete, name="missed unloads")
-            nursery.start_soon(self.planner.last_placements.run, name="last placements")
-            nursery.start_soon(self.planner.drafts.run, name="draft models")
-            restorations = Restorations(self.this_node, self.planner, self.planner_client.choices)
+            self.placer.start(nursery, self.planner)
+            restorations = Restorations(self.this_node, self.planner, self.placer.choices)
             self.seats.runners.on_conversation = restorations.note_conversation
             searches = (
-                self.planner_client.disk_failovers,
+                self.placer.disk_failovers,
                 self.chosen_returns,
                 restorations,
                 SlowPlacements(self.this_node, self.planner),
             )
             nursery.start_soon(VoluntaryMoves(self.this_node, self.planner, *searches).run, name="voluntary moves")
-            nursery.start_soon(self.planner_client.interruptions.run, name="interruptions")
             nursery.start_soon(self.demand.run, name="demand")
             nursery.start_soon(self.cache.run, name="cache rules")
             nursery.start_soon(self.layer_checks.run, name="layer checks")
@@ -239,7 +230,7 @@ class Services(NamedTuple):
             nursery.start_soon(self.sessions.run, name="sessions")
             nursery.start_soon(self.detached.run, name="detached requests")
             nursery.start_soon(self.batches.run, name="batches")
-            keepers = self.detached, self.batches, self.registry, self.planner_client.loads, self.cache
+            keepers = self.detached, self.batches, self.registry, self.placer.loads, self.cache
             restorers = [each.restore_from for each in keepers]
             nursery.start_soon(follow_mesh_ids, self.this_node, restorers, name="other meshes")
 

@@ -203,7 +203,7 @@ class HandOvers:
                 current = self._this_node.instance(instance.instance_id)
                 if current is None or current.state == "broken":
                     return False  # the instance was deleted, or its repair will leave this node out
-                if self._planner.stand_ins(current):
+                if self._planner.known.stand_ins(current):
                     return True
                 if own not in current.placement.node_ids:
                     if current.state == "ready":

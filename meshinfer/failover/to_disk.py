@@ -190,11 +190,11 @@ class DiskFailovers:
 
     def _last(self, model_id: ModelId) -> tuple[InstanceId, Placement | None]:
         """Return the id and placement of the instance that last served the model, even if it has been unloaded."""
-        present = (each for each in self._node.instances_of(model_id) if not self._planner.is_deleted(each))
+        present = (each for each in self._node.instances_of(model_id) if not self._planner.known.is_deleted(each))
         known = self._planner.node_waits.absences().interrupted(model_id) or list(present)
         if first := min(known, key=keeping_order, default=None):
             return first.instance_id, first.placement
-        return instance_id_for(model_id), self._planner.last_placement(model_id)
+        return instance_id_for(model_id), self._planner.known.last_placement(model_id)
 
     # --- the return -----------------------------------------------------------------------------
 

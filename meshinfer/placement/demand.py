@@ -30,7 +30,7 @@ from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.keep_alive import KeepAlive
-from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.extra_instances import is_overcommitted
 from meshinfer.planning.reports.slow_nodes import slow_nodes
 from meshinfer.planning.shared_prefill import shares_processor
@@ -63,7 +63,7 @@ class Demand:
 
     Args:
         this_node: the agent.
-        planner: places and deletes instances.
+        placer: places and deletes instances.
         own_sessions: the number of sessions that run or wait at a first stage of this node.
         running_sessions: the number of sessions that run, without the queued ones; by default `own_sessions`.
     """
@@ -71,15 +71,15 @@ class Demand:
     def __init__(
         self,
         this_node: ThisNode,
-        planner: PlannerClient,
+        placer: PlacementServices,
         own_sessions: Callable[[Instance], int],
         running_sessions: Callable[[Instance], int],
     ) -> None:
         self._this_node = this_node
-        self._planner = planner
+        self._placer = placer
         self._own_sessions, self._running_sessions = own_sessions, running_sessions
         self._queue_since: dict[InstanceId, float] = {}
-        self._keep_alive = KeepAlive(this_node, self._idle_seconds, planner.load_records)
+        self._keep_alive = KeepAlive(this_node, self._idle_seconds, placer.load_records)
         self._retry_at: dict[ModelId, float] = {}
 
     async def keep_loaded(self, model_id: ModelId, seconds: float) -> None:
@@ -114,8 +114,8 @@ class Demand:
                 crowded = (each.instance_id for each in own if self._has_queue(each))
                 self._queue_since = {key: self._queue_since.get(key, now) for key in crowded}
                 self._keep_alive.forget_unloaded()
-                self._planner.slots.forget_unloaded()
-                if any(map(self._planner.is_extra, own)):
+                self._placer.slots.forget_unloaded()
+                if any(map(self._placer.known.is_extra, own)):
                     # Keep polling at the full rate: an additional replica must be freed at once if memory runs short.
                     self._this_node.dormancy.note_activity()
                 for instance in own:
@@ -123,10 +123,10 @@ class Demand:
                         tasks.start_soon(self._free, instance)
                     elif self._idle_seconds(instance) >= (seconds := self._keep_alive.seconds(instance, now)):
                         tasks.start_soon(self._free_with_copies, instance, seconds)
-                    elif self._planner.slots.is_due(
+                    elif self._placer.slots.is_due(
                         instance, self._own_sessions(instance), self._running_sessions(instance), now
                     ):
-                        tasks.start_soon(self._planner.slots.adjust, instance, self._own_sessions(instance))
+                        tasks.start_soon(self._placer.slots.adjust, instance, self._own_sessions(instance))
                     elif self._needs_another(instance, instances, now):
                         self._retry_at[instance.placement.model_id] = now + RETRY_SECONDS
                         tasks.start_soon(self._add, instance, instances)
@@ -140,7 +140,7 @@ class Demand:
 
     def _idle_seconds(self, instance: Instance) -> float:
         """Return how long the instance has been idle, or a negative number if it is busy."""
-        seconds = self._planner.idle_seconds(instance.instance_id)
+        seconds = self._placer.known.idle_seconds(instance.instance_id)
         # Treat an embedding model as busy during the short gaps between its batches.
         if seconds is None or (instance.placement.embedder and seconds < LOOK_SECONDS):
             return -1.0
@@ -150,13 +150,13 @@ class Demand:
         idle_seconds = self._idle_seconds(instance)
         if idle_seconds >= 0 and self._this_node.is_outdated(instance):
             return True
-        if not self._planner.is_extra(instance):
+        if not self._placer.known.is_extra(instance):
             return False
         if instance.placement.embedder:
             return idle_seconds >= SPARE_SECONDS
         nodes = [self._this_node.mesh.topology().by_id[each] for each in instance.placement.node_ids]
         spare_seconds = 0.0 if any(each.on_battery for each in nodes) else EXTRA_SECONDS
-        may_end = idle_seconds >= 0 or bool(self._planner.stand_ins(instance))
+        may_end = idle_seconds >= 0 or bool(self._placer.known.stand_ins(instance))
         return idle_seconds >= spare_seconds or (may_end and any(map(is_overcommitted, nodes)))
 
     def _needs_another(self, instance: Instance, instances: Sequence[Instance], now: float) -> bool:
@@ -192,7 +192,7 @@ class Demand:
             request = Place(
                 placement.model_id, workload, constraints, copy_depth=placement.copy_depth + 1, wanted=placement.wanted
             )
-            added = await self._planner.see(await self._planner.place(request))
+            added = await self._placer.client.see(await self._placer.client.place(request))
         except MeshinferError as error:
             log.info("requests for %s are queued, but no further instance can be placed: %s", placement.model_id, error)
             return
@@ -203,9 +203,14 @@ class Demand:
         node = self._this_node
         while instance := node.instance(instance_id):
             card = node.mesh.topology().by_id.get(instance.placement.seats[0].node_id)
-            if card and card.takes_copies and len(instance.placement.seats) == 1 and self._planner.is_extra(instance):
+            if (
+                card
+                and card.takes_copies
+                and len(instance.placement.seats) == 1
+                and self._placer.known.is_extra(instance)
+            ):
                 return  # the node that runs this single-seat instance frees it
-            idle_seconds = await self._planner.eviction.idle_seconds(instance)
+            idle_seconds = await self._placer.eviction.idle_seconds(instance)
             ready = (each for each in node.instances() if each.state == "ready" and each.instance_id != instance_id)
             has_other = any(each.placement.model_id == instance.placement.model_id for each in ready)
             if idle_seconds < SPARE_SECONDS:
@@ -217,15 +222,17 @@ class Demand:
 
     async def _free_with_copies(self, instance: Instance, keep_alive_seconds: float) -> None:
         """Unload an idle instance and its copies, unless a copy was used within the keep-alive time."""
-        copies = self._planner.copies_of(instance)
+        copies = self._placer.known.copies_of(instance)
         for each in copies:
-            if await self._planner.eviction.idle_seconds(each) <= keep_alive_seconds:
+            if await self._placer.eviction.idle_seconds(each) <= keep_alive_seconds:
                 return
         for each in (*copies, instance):
             await self._free(each)
 
     async def _free(self, instance: Instance) -> None:
-        text = "freeing an extra instance of %s" if self._planner.is_extra(instance) else "%s is idle: unloading it"
+        text = (
+            "freeing an extra instance of %s" if self._placer.known.is_extra(instance) else "%s is idle: unloading it"
+        )
         log.info(text, instance.placement.model_id)
         with suppress(UnknownInstance):  # another node has already deleted the instance
-            await self._planner.delete(instance.instance_id, is_automatic=True)
+            await self._placer.client.delete(instance.instance_id, is_automatic=True)

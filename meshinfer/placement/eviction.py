@@ -162,19 +162,19 @@ class Eviction:
             return asks
         exclude = tuple(sorted(unfit.union(first.constraints.exclude)))[:256]
         without = [replace(each, constraints=replace(each.constraints, exclude=exclude)) for each in asks]
-        needs_fallback = not await self._planner.fits(without[0], ()) and await self.could_fit(without)
+        needs_fallback = not await self._planner.previews.fits(without[0], ()) and await self.could_fit(without)
         return without if needs_fallback else asks
 
     async def could_fit(self, asks: Sequence[Place]) -> bool:
         """Whether the smallest of `asks` would fit with all evictions and fallbacks, such as an 8-bit KV cache."""
         for ladder in ladders_for(asks):
-            if await self._planner.fits(ladder.asks[-1], self._evictable(asks[-1].model_id)):
+            if await self._planner.previews.fits(ladder.asks[-1], self._evictable(asks[-1].model_id)):
                 return True
         return False
 
     async def _lacks_memory(self, request: Place) -> bool:
         """Whether `request` would not fit even after all evictions, so that a fallback must be tried."""
-        return not await self._planner.fits(request, self._evictable(request.model_id))
+        return not await self._planner.previews.fits(request, self._evictable(request.model_id))
 
     async def _place_first(self, ladder: Ladder, evicts: bool) -> Placed:
         if not evicts:
@@ -231,7 +231,7 @@ class Eviction:
 
         Returns whether any instance was asked to free them.
         """
-        usual, smallest, fits = ladder.in_free_memory[-1], ladder.asks[-1], self._planner.fits
+        usual, smallest, fits = ladder.in_free_memory[-1], ladder.asks[-1], self._planner.previews.fits
         drafting = [
             each for each in self._others(usual.model_id) if each.placement.auto_draft or each.placement.extra_slots
         ]
@@ -255,9 +255,9 @@ class Eviction:
 
     async def _evict_extras(self, asks: Sequence[Place]) -> None:
         """Evict other models' redundant replicas whose memory the best placement needs."""
-        extras = [each for each in self._others(asks[0].model_id) if self._planner.is_extra(each)]
+        extras = [each for each in self._others(asks[0].model_id) if self._planner.known.is_extra(each)]
         for request in asks if extras and asks[0].placement is None else ():
-            preview = await self._planner.preview(
+            preview = await self._planner.previews.preview(
                 request.model_id, request.workload, request.constraints, replaces=request.replaces, evicted=extras
             )
             if preview.plans:
@@ -287,7 +287,7 @@ class Eviction:
         return [
             each
             for each in self._others(model_id)
-            if each.placement.model_id not in pinned or is_outdated(each) or self._planner.is_extra(each)
+            if each.placement.model_id not in pinned or is_outdated(each) or self._planner.known.is_extra(each)
         ]
 
     def _holders(self, model_id: ModelId) -> frozenset[tuple[InstanceId, int]]:
@@ -305,7 +305,7 @@ class Eviction:
         """
         model_id, smallest = ladder.asks[0].model_id, ladder.asks[-1]
         others, evictable = self._others(model_id), self._evictable(model_id)
-        fits = partial(self._planner.fits, assumed=assumed)
+        fits = partial(self._planner.previews.fits, assumed=assumed)
         if not await fits(smallest, evictable):
             if len(evictable) < len(others) and await fits(smallest, others):
                 raise PinnedInTheWay(model_id, [each for each in others if each not in evictable])
@@ -333,7 +333,7 @@ class Eviction:
     async def preview(self, request: Place, assumed: Sequence[Change] = ()) -> Preview:
         """Preview the plans for `request` in free memory. If none fits, assume the evictions that a load would make."""
         plans_without = partial(
-            self._planner.preview,
+            self._planner.previews.preview,
             request.model_id,
             request.workload,
             request.constraints,
@@ -359,7 +359,7 @@ class Eviction:
         if request.placement is not None:
             return None
         evicted = self._evictable(request.model_id)
-        preview = await self._planner.preview(
+        preview = await self._planner.previews.preview(
             request.model_id, request.workload, request.constraints, replaces=request.replaces, evicted=evicted
         )
         if preview.plans or not preview.refusals or preview.refusals[0].constraint not in {"memory", "disk", "gpu"}:
@@ -508,10 +508,10 @@ class Eviction:
         """Report how long an instance has been idle. For the method EVICT, also delete the instance if it is idle."""
 
         def idle_seconds() -> float | None:
-            seconds, own = self._planner.idle_seconds(ref.instance_id), self._this_node.instance(ref.instance_id)
-            if own is None or not self._planner.stand_ins(own):
+            seconds, own = self._planner.known.idle_seconds(ref.instance_id), self._this_node.instance(ref.instance_id)
+            if own is None or not self._planner.known.stand_ins(own):
                 return seconds
-            if self._planner.is_extra(own):
+            if self._planner.known.is_extra(own):
                 return EXTRA_IDLE_SECONDS
             return seconds or 0.0 if own.placement.embedder else seconds
 
@@ -524,5 +524,5 @@ class Eviction:
             with trio.CancelScope(shield=True):  # if only some nodes got the deletion, a repair would undo it
                 await self._planner.delete(instance, is_automatic=True)
         return IdleTime(
-            is_idle=True, seconds=seconds, unused_seconds=self._planner.idle_seconds(ref.instance_id) or 0.0
+            is_idle=True, seconds=seconds, unused_seconds=self._planner.known.idle_seconds(ref.instance_id) or 0.0
         )

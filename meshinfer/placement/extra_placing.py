@@ -136,7 +136,7 @@ class ExtraPlacing:
         try:
             instance = await self._planner.wait_until_in_view(await self._planner.place_copy(source, plan))
             # Delete the new copy if the user unloaded the model before the copy became visible.
-            if instance and self._planner.is_unloaded(source):
+            if instance and self._planner.known.is_unloaded(source):
                 await self._planner.delete(instance)
             while instance and instance.state in {"placing", "loading"}:
                 await watch.changed()

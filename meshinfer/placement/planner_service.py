@@ -31,8 +31,8 @@ from functools import partial
 
 import trio
 
-from meshinfer.base.errors import NoRoom, PeerLost, UnknownModel
-from meshinfer.base.ids import InstanceId, ModelId, NodeId, instance_id_for
+from meshinfer.base.errors import NoRoom, PeerLost
+from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
 from meshinfer.failover.loading_ahead import LoadingAhead
@@ -44,21 +44,18 @@ from meshinfer.failover.next_placements import (
 )
 from meshinfer.failover.replicas.awaiting import BlockWaits
 from meshinfer.failover.waiting import NodeWaits
-from meshinfer.node.dormancy import wake_mesh
 from meshinfer.node.election import elect
-from meshinfer.node.instances import Instance, can_stand_in, is_copy_of, is_extra_among
+from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
 from meshinfer.node.view_waits import wait_for_view
 from meshinfer.placement.auto_drafts import AutoDrafts
+from meshinfer.placement.known_instances import KnownInstances
 from meshinfer.placement.leasing import LOAD_AHEAD_SECONDS, NEWS_SECONDS, CandidateSearch, Leasing, OldEpochLost
-from meshinfer.placement.remembered_placements import LastPlacements
+from meshinfer.placement.previews import Previews
+from meshinfer.placement.request_cards import card_for, with_wanted_draft
 from meshinfer.planning.capacity.reductions import reductions
-from meshinfer.planning.changes import Change, with_changes
 from meshinfer.planning.failover.repair import uses_any
-from meshinfer.planning.files.downloads import as_if_everywhere, fetches_in
-from meshinfer.planning.files.stored_layers import missing_layers
-from meshinfer.planning.model_card import ModelCard, with_draft
-from meshinfer.planning.plan import Plan, Preview
+from meshinfer.planning.plan import Plan
 from meshinfer.planning.search.settling import Settling
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.seats.calls import SeatCalls
@@ -95,7 +92,8 @@ class PlannerService:
         self.drafts = AutoDrafts(this_node)
         self._leasing = Leasing(this_node, seats, self._calls, LoadingAhead(this_node, self._calls, waits), self.drafts)
         self.node_waits = NodeWaits(this_node)
-        self.last_placements = LastPlacements(this_node)
+        self.known = KnownInstances(this_node, seats, self.node_waits)
+        self.previews = Previews(this_node, self.known, self._candidates, self.drafts)
         self.substitutes: dict[InstanceId, tuple[int, Instance]] = {}
         """Repairs that replaced an absent node, recorded so that they can be abandoned if the node returns.
 
@@ -104,58 +102,6 @@ class PlannerService:
         self.missed_deletions: dict[InstanceId, tuple[Instance, bool]] = {}
         """Deleted instances whose deletion some node has not acknowledged, each with its `is_automatic` flag."""
         this_node.transport.serve(PLACE, self._on_place)
-
-    async def preview(
-        self,
-        model_id: ModelId,
-        workload: Workload,
-        constraints: Constraints,
-        *,
-        replaces: bool = False,
-        pulls: bool = False,
-        evicted: Sequence[Instance] = (),
-        assumed: Sequence[Change] = (),
-    ) -> Preview:
-        """All plans and refusals for a model now, or after the `assumed` changes.
-
-        The memory of a matching instance counts as free. So does that of the `evicted` instances and, with `replaces`,
-        of all instances that `Place.replaces` would replace.
-
-        If no node has the model, the plans are those that will be possible when it has been pulled from the hub. With
-        `pulls`, such a download is also assumed if the mesh lacks only some layers.
-        """
-        await wake_mesh(self._this_node)
-        card, on_hub = await self._this_node.card_for_plan(model_id, estimates=not pulls)
-        request = Place(model_id, workload, constraints, replaces=replaces)
-        running = self._usable_instance(request)
-        topology = with_changes(self._this_node.mesh.topology(), assumed)
-        draft = ModelId(workload.draft)
-        if draft and not self._this_node.model_cards.holders(draft) and (found := await self._found_card(draft)):
-            card, topology = with_draft(card, found), as_if_everywhere(topology, found)
-        else:
-            card = await self._with_draft(card, draft, running)
-        own = (running,) if running else self.replaceable(model_id) if replaces else ()
-        for instance in (*own, *evicted):
-            topology = with_memory_of(topology, instance.instance_id)
-        is_in_other_store = not on_hub and not self._this_node.model_cards.holders(model_id)
-        comes_from_hub = on_hub or (pulls and missing_layers(topology.nodes, card))
-        held = as_if_everywhere(topology, card) if comes_from_hub or is_in_other_store else topology
-        settling = Settling(self._previous(request, own[0] if own else None), leaves_room=True)
-        preview = await self._candidates.preview(held, card, workload, constraints, running, topology, settling)
-        drafting = await self.drafts.added_to(preview.plans, card, held, request, has_cut=settling.previous is not None)
-        puller = on_hub.node_id if on_hub else self._this_node.node_id if is_in_other_store else None
-
-        def with_fetches() -> tuple[Plan, ...]:
-            of = fetches_in(card, topology, puller)
-            return tuple(replace(each, fetches=of(each.placement)) for each in drafting)
-
-        plans: tuple[Plan, ...] = await self._this_node.in_thread(with_fetches)
-        return replace(preview, plans=plans, download=on_hub.model.download if on_hub else None)
-
-    async def _found_card(self, model_id: ModelId) -> ModelCard | None:
-        """The model card of a model that another program, such as Ollama, stores on this machine."""
-        describe = self._this_node.describe_found
-        return found.card if describe and (found := await describe(model_id)) else None
 
     async def place(self, request: Place) -> Placed:
         """Return an instance that satisfies `request`; place one if there is none.
@@ -167,11 +113,11 @@ class PlannerService:
         await self._await_resumed()
         await self._await_link_reports(request.model_id)  # before taking the lock, so that requests wait in parallel
         async with self._planning.hold(request.model_id):
-            if (existing := self._usable_instance(request)) is not None:
+            if (existing := self.known.usable_for(request)) is not None:
                 return await self._with_wishes(existing, request)
-            if request.replaces and (running := self.replaceable(request.model_id)):
+            if request.replaces and (running := self.known.replaceable(request.model_id)):
                 return await self._replace(request, running)
-            instance_id, old, epoch = self._unused_instance_id(request)
+            instance_id, old, epoch = self.known.unused_instance_id(request)
             try:
                 return await self._plan_and_place(request, instance_id, epoch, old)
             except OldEpochLost:
@@ -188,7 +134,7 @@ class PlannerService:
         old, is_users_load = existing.placement, request.wanted and not request.least_pool_tokens
         if not (is_users_load and existing.state == "ready" and reductions(old) and request.wanted != old.wanted):
             return _placed(existing)
-        card = await self.card_for(Place(old.model_id, Workload(), Constraints()), existing)
+        card = await card_for(self._this_node, Place(old.model_id, Workload(), Constraints()), existing)
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             return await self._candidates.same_seats(card, existing.instance_id, old, silent), ()
@@ -209,85 +155,16 @@ class PlannerService:
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             await trio.lowlevel.checkpoint()
-            return [plan] if silent.isdisjoint(placement.node_ids) and not self.is_deleted(source) else [], ()
+            return [plan] if silent.isdisjoint(placement.node_ids) and not self.known.is_deleted(source) else [], ()
 
         if placement.seats == source.placement.seats:
             return await self._leasing.place_best(source.instance_id, source.epoch + 1, candidates, is_repair=True)
         async with self._planning.hold(placement.model_id):
-            for each in self._not_deleted(placement.model_id):
+            for each in self.known.not_deleted(placement.model_id):
                 if each.placement.node_ids == placement.node_ids:  # another origin has already placed this copy
                     return _placed(each)
-            instance_id, _, epoch = self._unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
+            instance_id, _, epoch = self.known.unused_instance_id(Place(placement.model_id, Workload(), Constraints()))
             return await self._leasing.place_best(instance_id, epoch, candidates, is_repair=False)
-
-    async def fits(
-        self,
-        request: Place,
-        evicted: Sequence[Instance],
-        undrafted: Sequence[Instance] = (),
-        assumed: Sequence[Change] = (),
-    ) -> bool:
-        """Whether `request` fits without the `evicted` instances, and `undrafted`'s draft models and added slots."""
-        card = await self.card_for(request)
-        replaced = self.replaceable(request.model_id) if request.replaces else []
-        instance_id = replaced[0].instance_id if replaced else self._unused_instance_id(request)[0]
-        freed = [each.instance_id for each in (*replaced, *evicted)]
-        silent = self._this_node.mesh.doubtful()
-        previous = replaced[0].placement if replaced and request.keeps_order else None
-        try:
-            plans, _ = await self._candidates.best_first(
-                request,
-                card,
-                instance_id,
-                old=None,
-                silent=silent,
-                freed=freed,
-                previous=previous,
-                undrafted=undrafted,
-                assumed=assumed,
-            )
-        except NoRoom:  # the model fits only with nodes that are in back-off after runner failures
-            return False
-        return bool(plans)
-
-    def idle_seconds(self, instance_id: InstanceId) -> float | None:
-        """For how long this node's seats of an instance have been idle; None if they are busy."""
-        return self._seats.idle_seconds(instance_id)
-
-    def stand_ins(self, instance: Instance) -> list[Instance]:
-        """Return the usable instances that could take over all work of `instance`."""
-        return [each for each in self._staying(instance.placement.model_id) if can_stand_in(each, instance)]
-
-    def _staying(self, model_id: ModelId) -> list[Instance]:
-        node, known = self._this_node, self._not_deleted(model_id)
-        return [each for each in known if node.is_usable(each) and node.staying().issuperset(each.placement.node_ids)]
-
-    def copies_of(self, instance: Instance) -> list[Instance]:
-        """Return the extra instances that were added as copies of `instance` to serve parallel requests."""
-        known = self._not_deleted(instance.placement.model_id)
-        return [each for each in known if is_copy_of(each.placement, instance.placement)]
-
-    def is_extra(self, instance: Instance) -> bool:
-        """Whether the instance is an additional copy of its model, which only adds speed."""
-        return is_extra_among(instance, self._staying(instance.placement.model_id))
-
-    def is_unloaded(self, instance: Instance | Placed) -> bool:
-        """Whether a user has deleted `instance`."""
-        return self.is_deleted(instance) and not self._seats.was_deleted_automatically(instance.instance_id)
-
-    def is_deleted(self, instance: Instance | Placed) -> bool:
-        """Whether `instance` was deleted. It may still be in the view then, until its nodes have announced that."""
-        return self._seats.is_deleted(instance.instance_id, instance.epoch)
-
-    def deleted_epoch(self, model_id: ModelId) -> int:
-        """The last used epoch of the model's first instance, if that was deleted recently; otherwise 0."""
-        instance_id = instance_id_for(model_id, 0)
-        is_recent = self._seats.is_deleted(instance_id, 1)
-        return min(self._seats.next_epoch(instance_id) - 1, LAST_EPOCH) if is_recent else 0
-
-    def last_placement(self, model_id: ModelId) -> Placement | None:
-        """Return the placement in which the model was last ready, unless a user fixed it."""
-        return self.last_placements.of(model_id)
 
     def remember_failures(self, instance: Instance) -> None:
         """Record failures that the seats of an instance report. Call this even if no repair follows."""
@@ -310,7 +187,7 @@ class PlannerService:
             old = self._this_node.instance(instance.instance_id, instance.epoch)
             if old is None or old.state != "broken":
                 return
-            is_needless = self.stand_ins(old) and (old.placement.embedder or self.is_extra(old))
+            is_needless = self.known.stand_ins(old) and (old.placement.embedder or self.known.is_extra(old))
             if is_needless and len(old.placement.seats) > 1:
                 await self.delete(old, is_automatic=True)  # otherwise its surviving seats would wait for a repair
             elif not is_needless:
@@ -321,7 +198,7 @@ class PlannerService:
     async def go_back(self, repair: Instance, before: Placement) -> None:
         """Abandon a repair and restore the placement `before`. Raises the same errors as the `repair` method."""
         await self.node_waits.settle(replace(repair, placement=before))
-        card = await self.card_for(Place(before.model_id, Workload(draft=before.draft), Constraints()))
+        card = await card_for(self._this_node, Place(before.model_id, Workload(draft=before.draft), Constraints()))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             plans = await self._candidates.same_seats(card, repair.instance_id, before, silent)
@@ -341,7 +218,7 @@ class PlannerService:
         if self._this_node.mesh.topology().by_id.keys() == {leaving}:
             raise NoRoom("there is no other node")
         info = await self._this_node.model_cards.get(instance.placement.model_id)
-        card = await self._with_draft(info.card, "", instance)
+        card = await with_wanted_draft(self._this_node, info.card, "", instance)
         workload = Workload(instance.placement.context_tokens, instance.placement.concurrency)
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
@@ -379,7 +256,9 @@ class PlannerService:
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             await trio.lowlevel.checkpoint()
-            is_same = self._this_node.instance(instance.instance_id, instance.epoch) and not self.is_deleted(instance)
+            is_same = self._this_node.instance(instance.instance_id, instance.epoch) and not self.known.is_deleted(
+                instance
+            )
             able = self._this_node.staying() - silent
             return [each for each in plans if is_same and able.issuperset(each.placement.node_ids)], ()
 
@@ -423,7 +302,7 @@ class PlannerService:
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             await trio.lowlevel.checkpoint()
             current = self._this_node.instance(instance.instance_id, instance.epoch)
-            is_same = current and current.state == "ready" and not self.is_deleted(instance)
+            is_same = current and current.state == "ready" and not self.known.is_deleted(instance)
             return [plan] if is_same and not silent else [], ()
 
         async with self._planning.hold(instance.placement.model_id):
@@ -474,7 +353,7 @@ class PlannerService:
         to the same node, both report it within 0.1 s, and the second report ends the wait.
         """
         blocked = self._this_node.mesh.topology().blocked
-        broken = [each for each in self._not_deleted(model_id) if each.state == "broken"]
+        broken = [each for each in self.known.not_deleted(model_id) if each.state == "broken"]
         for instance in broken:
             await self.node_waits.settle(instance)
         mesh, cut_off = self._this_node.mesh, [each.placement for each in broken if uses_any(each.placement, blocked)]
@@ -497,13 +376,20 @@ class PlannerService:
         first, *others = running
         is_resize = request.placement and request.placement.seats == first.placement.seats and not request.is_fixed
         if is_resize:  # resizing the KV pool on the same seats keeps the model's additional replicas
-            others = [each for each in others if not self.is_extra(each)]
-        card = await self.card_for(request)
+            others = [each for each in others if not self.known.is_extra(each)]
+        card = await card_for(self._this_node, request)
         freed = tuple(each.instance_id for each in (first, *others))
 
         async def candidates(silent: frozenset[NodeId]) -> Candidates:
             return await self._candidates.best_first(
-                request, card, first.instance_id, None, silent, freed, self._previous(request, first), leaves_room=True
+                request,
+                card,
+                first.instance_id,
+                None,
+                silent,
+                freed,
+                self.known.previous_placement(request, first),
+                leaves_room=True,
             )
 
         if others and (await candidates(frozenset()))[0]:
@@ -522,12 +408,12 @@ class PlannerService:
     async def _plan_and_place(
         self, request: Place, instance_id: InstanceId, epoch: int, old: Instance | None, *, is_requested: bool = True
     ) -> Placed:
-        card = await self.card_for(request, old)
+        card = await card_for(self._this_node, request, old)
         # Leave room for KV pool growth only in a new placement. In a repair, moving layers for that would delay waiting
         # responses.
         best_first = partial(
             self._candidates.best_first,
-            previous=self._previous(request, old),
+            previous=self.known.previous_placement(request, old),
             leaves_room=old is None,
             is_requested=is_requested,
         )
@@ -550,7 +436,7 @@ class PlannerService:
         if before:
             epoch = max(epoch, min(before.epoch + 1, LAST_EPOCH))
         load = None if old or before or request.copy_depth else request
-        has_cut = load is None or self._previous(load, None) is not None
+        has_cut = load is None or self.known.previous_placement(load, None) is not None
         # An inference request that repairs an instance does not override the options of its load.
         repaired = (old or before) if request.least_pool_tokens or not request.wanted else None
         wanted = repaired.placement.wanted if repaired else request.wanted
@@ -572,85 +458,6 @@ class PlannerService:
         if before and satisfies(before.placement, request) and not placed.placement.stands_in_for:
             self.substitutes[instance_id] = placed.epoch, before
         return placed
-
-    def _previous(self, request: Place, replaced: Instance | None) -> Placement | None:
-        """Return the earlier placement whose layer split `request` should keep. None for an additional instance."""
-        is_users_load = not (request.least_pool_tokens or request.placement)
-        if replaced is None:
-            previous = None if self._staying(request.model_id) else self.last_placements.of(request.model_id)
-            starts_again = is_users_load and request.workload.context_tokens < self._this_node.settings.context_tokens
-        else:
-            previous = replaced.placement.stands_in_for or replaced.placement
-            starts_again = is_users_load and request.replaces
-        if previous is None or not starts_again:
-            return previous
-        # An explicit load must not inherit the previous load's fixed placement or its grown context length.
-        return None if previous.is_fixed else replace(previous, needed_tokens=0)
-
-    async def card_for(self, request: Place, old: Instance | None = None) -> ModelCard:
-        """Return the model's card with a draft model attached: the one in `request`, or by default the one of `old`."""
-        card = (await self._this_node.model_cards.get(request.model_id)).card
-        return await self._with_draft(
-            card, (request.placement or request.workload).draft, None if request.placement else old
-        )
-
-    async def _with_draft(self, card: ModelCard, wanted: str, present: Instance | None) -> ModelCard:
-        """Attach the `wanted` draft model to `card`. The default is the draft of `present`, if it is still stored.
-
-        Raises:
-            UnknownModel, PeerLost: no reachable node has the wanted draft model. BadInput: it cannot be this model's
-            draft model.
-        """
-        had = present.placement.draft if present else ""
-        try:
-            return await self._this_node.with_draft(card, wanted or had)
-        except (UnknownModel, PeerLost) as error:
-            if wanted not in {"", had}:
-                raise
-            log.warning("%s continues without its draft model: %s", card.model_id, error)
-            return card
-
-    def _usable_instance(self, request: Place) -> Instance | None:
-        """An instance in the view that satisfies `request` and is not broken."""
-        for instance in self._not_deleted(request.model_id):
-            is_usable = self._this_node.is_usable(instance, request.out_of_reach) and not (
-                request.replaces and self.is_extra(instance)
-            )
-            if is_usable and satisfies(instance.placement, request) and not self._this_node.is_outdated(instance):
-                return instance
-        return None
-
-    def replaceable(self, model_id: ModelId) -> list[Instance]:
-        """List the instances that a new placement replaces: the busiest usable one, then idle or redundant ones."""
-        usable = [each for each in self._not_deleted(model_id) if self._this_node.is_usable(each)]
-        usable.sort(key=lambda each: (self.is_extra(each), -each.sessions))
-        return usable[:1] + [each for each in usable[1:] if not each.sessions or self.is_extra(each)]
-
-    def _not_deleted(self, model_id: ModelId) -> list[Instance]:
-        """List the model's instances, except deleted ones, which a stale repair can keep in the view for a while."""
-        known = self._this_node.instances_of(model_id)
-        return [each for each in known if not self.is_deleted(each)]
-
-    def _unused_instance_id(self, request: Place) -> tuple[InstanceId, Instance | None, int]:
-        """Choose the first of the model's instance ids that has no usable instance.
-
-        Returns that id, the unusable instance to replace (if any), and the first epoch to try.
-        """
-        by_id = {instance.instance_id: instance for instance in self._not_deleted(request.model_id)}
-        absent_seats = [seat for each in self.node_waits.absences().absent.values() for seat in each.card.seats]
-        replica = 0
-        while True:
-            instance_id = instance_id_for(request.model_id, replica)
-            old = by_id.get(instance_id)
-            # Start above any epoch that an absent node still holds and will announce when it wakes. After this node
-            # restarts, those epochs are known only from the absent nodes' saved cards.
-            asleep = (seat.epoch for seat in absent_seats if seat.instance_id == instance_id)
-            epoch = max(self._seats.next_epoch(instance_id), old.epoch + 1 if old else 1, max(asleep, default=0) + 1)
-            if replica == 0:
-                epoch = max(epoch, request.deleted_epoch + 1)
-            if epoch <= LAST_EPOCH and (old is None or not self._this_node.is_usable(old, request.out_of_reach)):
-                return instance_id, old, epoch
-            replica += 1
 
     async def _on_place(self, peer: NodeId, payload: bytes) -> bytes:
         del peer

@@ -24,7 +24,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.node.instances import Instance, keeping_order
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.instance_choice import WarmInstances
-from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.capacity.pool_sizes import HEADROOM_TOKENS
 from meshinfer.planning.costs.cost import TOKEN_BYTES, hop_seconds
 from meshinfer.planning.costs.measured import link_rates
@@ -98,8 +98,8 @@ class _Option:
 class RequestRouting:
     """Tracks this node's requests and chooses an instance for each. `run` runs its background tasks."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerClient) -> None:
-        self._node, self._planner, self._extras = this_node, planner, planner.extras
+    def __init__(self, this_node: ThisNode, placer: PlacementServices) -> None:
+        self._node, self._placer, self._extras = this_node, placer, placer.extras
         self.warm = WarmInstances()
         self._recent = RequestWindow()
         self._requests: list[RoutedRequest] = []
@@ -164,7 +164,7 @@ class RequestRouting:
         """
         model_id = usual.placement.model_id
         # A benchmark request must run on the model's primary instance, not on an additional replica.
-        if not routed.request.shares_caches and self._planner.is_extra(usual):
+        if not routed.request.shares_caches and self._placer.known.is_extra(usual):
             usual = min(
                 (each for each in self._node.instances_of(model_id) if each.state == "ready"), key=keeping_order
             )
@@ -250,7 +250,7 @@ class RequestRouting:
         An extra instance's KV pool is grown here to fit its requests. The caller grows other instances.
         """
         found = (each for each in self._node.instances_of(card.model_id) if _is_at(each, target))
-        if (instance := next(found, None)) and self._planner.is_extra(instance):
+        if (instance := next(found, None)) and self._placer.known.is_extra(instance):
             wanted = _pool_tokens(instance.placement, [routed.work_from(0), *self._others(routed, instance)])
             with trio.move_on_after(GROW_SECONDS):
                 for size in (wanted, tokens):
@@ -272,14 +272,14 @@ class RequestRouting:
 
         def is_available(instance: Instance) -> bool:
             nodes = instance.placement.node_ids
-            return not self._planner.is_extra(instance) or (
+            return not self._placer.known.is_extra(instance) or (
                 blocked.isdisjoint(nodes) and all(has_time_for(cards[each], card.model_id) for each in nodes)
             )
 
         return [
             each
             for each in sorted(node.instances_of(request.model_id), key=keeping_order)
-            if each.state == "ready" and node.is_usable(each, avoid) and not self._planner.is_deleted(each)
+            if each.state == "ready" and node.is_usable(each, avoid) and not self._placer.known.is_deleted(each)
             if each.placement.model_digest == card.digest and each.placement.serves(0, images=request.workload.images)
             if is_available(each) and (each.placement.pool_tokens >= tokens or self._extras.grown(each, card, tokens))
         ]

@@ -32,8 +32,8 @@ from meshinfer.node.this_node import ThisNode, Watch
 from meshinfer.placement.claims import ModelUse
 from meshinfer.placement.eviction import MemoryInUse
 from meshinfer.placement.instance_choice import Begun, WarmInstances
-from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.placement.request_routing import RequestRouting, RoutedRequest
+from meshinfer.placement.services import PlacementServices
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, key_id_of
 from meshinfer.sessions.attempts import Attempts, FreePlaceElsewhere, Pause
 from meshinfer.sessions.events import EventStream
@@ -90,7 +90,7 @@ class Answering:
     request: GenerateRequest
     events: EventStream
     this_node: ThisNode
-    planner: PlannerClient
+    placer: PlacementServices
     channels: RunnerChannels
     warm_instances: WarmInstances
     progressed: Callable[[], None] = lambda: None
@@ -119,7 +119,7 @@ class Answering:
         workload = replace(workload, images=workload.images or bool(request.images), first_prompt_tokens=prompt_tokens)
         self.request = replace(request, workload=workload)
         tracking = self.routing.tracking(self.request) if self.routing else nullcontext(self._routed)
-        claims, urgency = self.planner.eviction.claims, priority_class(request.priority)
+        claims, urgency = self.placer.claims, priority_class(request.priority)
         with (
             claims.using(request.model_id, urgency, is_guest=bool(key_id_of(request.cache_salt))) as use,
             tracking as self._routed,
@@ -138,13 +138,13 @@ class Answering:
         self._waiting(Waiting("queued", 0.0))
 
     async def _attempt_until_done(self, use: ModelUse) -> tuple[AttemptOutcome, Instance]:
-        claims, watch, avoid = self.planner.eviction.claims, self.this_node.mesh.changes(), frozenset[NodeId]()
+        claims, watch, avoid = self.placer.claims, self.this_node.mesh.changes(), frozenset[NodeId]()
         while True:
             instance = None
             try:
                 instance = await self._with_room(await self._choose_instance(avoid), avoid)
                 claims.begin(use)
-                with self.planner.choice.used(instance, self.attempts.wanted_tokens):
+                with self.placer.choice.used(instance, self.attempts.wanted_tokens):
                     outcome = await self._run_on(instance)
                     if outcome in (AttemptOutcome.STOP, AttemptOutcome.LENGTH):
                         return outcome, instance
@@ -186,9 +186,9 @@ class Answering:
         """Report the lost nodes to the client if the repair was so fast that the request never waited."""
         before = self.attempts.log.instance
         if before and self._interruption is None and not instance.placement.stands_in_for:
-            absent = self.planner.node_waits.absences().of(before)
+            absent = self.placer.node_waits.absences().of(before)
             if absent and {each.card.node_id for each in absent}.isdisjoint(instance.placement.node_ids):
-                report = self.planner.interruptions.repaired(instance, absent)
+                report = self.placer.interruptions.repaired(instance, absent)
                 self.events.send_nowait(Waiting("repairing", 0.0, interruption=report))
 
     async def _finish(self, outcome: AttemptOutcome, instance: Instance) -> None:
@@ -225,12 +225,12 @@ class Answering:
         needed = self.attempts.least_tokens
         model_id, images = self.request.model_id, self.request.workload.images
         is_needed = not instance.placement.serves(needed, images=images)
-        wanted = needed if is_needed else self.planner.choice.pool_wanted(instance, self.attempts.wanted_tokens)
-        if instance.placement.serves(wanted, images=images) or (not is_needed and self.planner.is_extra(instance)):
+        wanted = needed if is_needed else self.placer.choice.pool_wanted(instance, self.attempts.wanted_tokens)
+        if instance.placement.serves(wanted, images=images) or (not is_needed and self.placer.known.is_extra(instance)):
             return instance
-        async with self.planner.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
-            grow = partial(self.planner.growth.grow, model_id, wanted, avoid, is_needed=is_needed, images=images)
-            await self.planner.placing.own_result(model_id, grow)
+        async with self.placer.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
+            grow = partial(self.placer.growth.grow, model_id, wanted, avoid, is_needed=is_needed, images=images)
+            await self.placer.loader.placing.own_result(model_id, grow)
         instance = await self._follow(self._begun() or Begun(instance.placement.model_digest, needed, instance), avoid)
         if instance.placement.pool_tokens < needed:
             raise PeerLost(f"{model_id} was placed again meanwhile, with a smaller KV cache")
@@ -252,7 +252,7 @@ class Answering:
     async def _ready_instance(self, avoid: frozenset[NodeId], begun: Begun | None = None) -> Instance:
         request = self.request
         warm = self.warm_instances.find(request.model_id, request.prompt_ids, request.cache_salt)
-        return await self.planner.ready_instance(
+        return await self.placer.loader.ready_instance(
             request.model_id, request.workload, self._waiting, avoid, self.attempts.least_tokens, begun, warm
         )
 
@@ -469,7 +469,7 @@ class Answering:
         return record.tokens > 0 and await self._prefill.is_due(instance, record.tokens)
 
     async def _is_faster_elsewhere(self, instance: Instance) -> bool:
-        if not self.planner.choice.has_place_elsewhere(instance, images=self.request.workload.images):
+        if not self.placer.choice.has_place_elsewhere(instance, images=self.request.workload.images):
             return False
         return not self.routing or await self.routing.is_faster_elsewhere(
             self._routed, instance, self.attempts.least_tokens
@@ -517,16 +517,16 @@ class Answering:
         self._interruption = None
         self._check_sources()
         if isinstance(error, NodeAway):
-            error = await self.planner.naming_length(error, self.request.model_id, self.attempts.least_tokens)
-            self._interruption = self.planner.interruptions.held_back(self.request.model_id, error)
+            error = await self.placer.loader.naming_length(error, self.request.model_id, self.attempts.least_tokens)
+            self._interruption = self.placer.interruptions.held_back(self.request.model_id, error)
         # Reset the stall timer, because the waits for memory and for an absent node have their own time limits.
         if isinstance(error, MemoryInUse | NodeAway):
-            self.planner.eviction.claims.claim(use, error.models if isinstance(error, MemoryInUse) else ())
+            self.placer.claims.claim(use, error.models if isinstance(error, MemoryInUse) else ())
             self.progressed()
         try:
             pause = self.attempts.failed(error, trio.current_time(), had_instance=instance is not None)
         except MeshinferError as last:
-            if not await self.planner.node_waits.may_be_stall(last, self.request.model_id, self.attempts.least_tokens):
+            if not await self.placer.node_waits.may_be_stall(last, self.request.model_id, self.attempts.least_tokens):
                 raise
             pause = self.attempts.stalled(last, trio.current_time())
         self._waits_for = pause.waits_for if pause else ""
@@ -545,7 +545,7 @@ class Answering:
     async def _pause(self, pause: Pause, instance: Instance | None, watch: Watch) -> None:
         if pause.phase != "repairing" or instance is None:
             self.events.send_nowait(Waiting(pause.phase, 0.0, pause.waits_for, interruption=self._interruption))
-        elif not self.planner.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
+        elif not self.placer.known.is_deleted(instance):  # after an unload or an eviction, nothing is repaired
             self.events.send_nowait(Waiting("placing" if self._is_resized(instance) else "repairing", 0.0))
         await trio.sleep(pause.seconds)
         with trio.move_on_after(pause.news_seconds):

@@ -29,8 +29,8 @@ from meshinfer.base.errors import MeshinferError, QueueFull
 from meshinfer.base.ids import ModelId, NodeId, SessionId
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.placement.request_routing import RequestRouting
+from meshinfer.placement.services import PlacementServices
 from meshinfer.seats.standbys import BATTERY_SECONDS
 from meshinfer.sessions.runner_channels import RunnerChannels
 from meshinfer.topology.cache_rules import ALL_MODELS, CacheRules
@@ -100,9 +100,9 @@ class IdlePrefills:
     """Prefills the predicted next turns of this node's chats while it is idle: one at a time, the latest first."""
 
     def __init__(
-        self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, routing: RequestRouting
+        self, this_node: ThisNode, placer: PlacementServices, channels: RunnerChannels, routing: RequestRouting
     ) -> None:
-        self._node, self._planner, self._channels, self._routing = this_node, planner, channels, routing
+        self._node, self._placer, self._channels, self._routing = this_node, placer, channels, routing
         self._turns: list[_Turn] = []
         self._added = ChangeSignal()
         self._requests = 0
@@ -180,8 +180,8 @@ class IdlePrefills:
             and all(each and not (each.on_battery or each.draining) for each in cards)
             and not (self._is_on_battery and node.node_id in nodes)
             and {ALL_MODELS, answered.model_id}.isdisjoint(clears)
-            and not (node.is_leaving or node.is_outdated(instance) or self._planner.is_deleted(instance))
-            and not self._planner.eviction.is_awaited(answered.model_id)
+            and not (node.is_leaving or node.is_outdated(instance) or self._placer.known.is_deleted(instance))
+            and not self._placer.eviction.is_awaited(answered.model_id)
         )
 
     def _may_start(self, turn: _Turn) -> bool:

@@ -46,7 +46,7 @@ class LoadAttempts(Answering):
     async def _choose_instance(self, avoid: frozenset[NodeId]) -> Instance:
         load, request, instance = self.load, self.load.request, None
         if load.instance:
-            self.planner.check_not_deleted(load.instance)
+            self.placer.client.check_not_deleted(load.instance)
             instance = self._current()
         # A repair may have moved the model away from the nodes that the user chose.
         has_moved = instance is not None and request.is_fixed and not satisfies(instance.placement, request)
@@ -56,7 +56,7 @@ class LoadAttempts(Answering):
             self._waiting(Waiting("planning", 0.0))
             instance = await load.place(replace(request, replaces=True) if has_moved else request)
         load.instance = instance
-        return await self.planner.until_ready(instance, self._known, self._waiting)
+        return await self.placer.loader.until_ready(instance, self._known, self._waiting)
 
     def _known(self) -> Instance | None:
         found = self.load.instance and self.this_node.instance(self.load.instance.instance_id)
@@ -65,7 +65,7 @@ class LoadAttempts(Answering):
 
     def _current(self) -> Instance | None:
         found = self._known()
-        return found if found and self.this_node.is_usable(found) and not self.planner.is_deleted(found) else None
+        return found if found and self.this_node.is_usable(found) and not self.placer.known.is_deleted(found) else None
 
     async def _with_room(self, instance: Instance, avoid: frozenset[NodeId]) -> Instance:
         del avoid  # unused: a load has no prompt, so the KV cache never has to grow here

@@ -23,8 +23,8 @@ from meshinfer.failover.replicas.awaiting import BlockWaits
 from meshinfer.node.reachability import naming_missing_paths
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.claims import model_bytes
-from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.placement.request_routing import RequestRouting
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.workload import Workload
 from meshinfer.sessions.answering import Answering
 from meshinfer.sessions.embeddings.service import EmbedRequests
@@ -73,18 +73,18 @@ class Sessions:
     def __init__(
         self,
         this_node: ThisNode,
-        planner: PlannerClient,
+        placer: PlacementServices,
         channels: RunnerChannels,
         waits: BlockWaits | None = None,
         calls: PrefillCalls | None = None,
     ) -> None:
         self._this_node = this_node
-        self._planner = planner
+        self._placer = placer
         self._channels = channels
         self._waits = waits
-        self._routing = RequestRouting(this_node, planner)
+        self._routing = RequestRouting(this_node, placer)
         self._sharing = calls and PrefillSharing(calls, self._routing.busy_nodes)
-        self.idle_prefills = IdlePrefills(this_node, planner, channels, self._routing)
+        self.idle_prefills = IdlePrefills(this_node, placer, channels, self._routing)
         self._running: dict[SessionId, trio.CancelScope] = {}
         """Exactly the requests in flight, each with the scope that cancels it."""
         self._by_class = Counter[int]()
@@ -101,7 +101,7 @@ class Sessions:
         """Run the tasks of all requests until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._embeddings = EmbedRequests(self._this_node, self._planner, self._channels, nursery)
+            self._embeddings = EmbedRequests(self._this_node, self._placer, self._channels, nursery)
             nursery.start_soon(self._routing.run)
             nursery.start_soon(self.idle_prefills.run)
             if self._sharing:
@@ -161,7 +161,7 @@ class Sessions:
         Raises:
             BadInput: the model does not accept images, or rejects a size. Other errors are those of `generate`.
         """
-        info = await self._planner.node_waits.model_info(model_id)
+        info = await self._placer.node_waits.model_info(model_id)
         if info.card.vision is None:
             raise BadInput(f"{model_id} does not accept images")
         version = version_of(info)
@@ -277,7 +277,7 @@ class Sessions:
                     request,
                     events,
                     self._this_node,
-                    self._planner,
+                    self._placer,
                     self._channels,
                     self._routing.warm,
                     progressed,

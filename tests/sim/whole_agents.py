@@ -29,7 +29,7 @@ def cluster_of_small_model(**settings: object) -> Cluster:
 async def place(cluster: Cluster, through: SimNode, on: SimNode, workload: Workload) -> InstanceId:
     """One more instance of SMALL_MODEL, which `through` sees ready."""
     ask = Place(SMALL_MODEL.model_id, workload, Constraints(nodes=(on.node_id,)))
-    instance_id = (await through.services.planner_client.place(ask)).instance_id
+    instance_id = (await through.services.placer.client.place(ask)).instance_id
 
     def is_ready() -> bool:
         return (instance_id, "ready") in [(each.instance_id, each.state) for each in through.instances()]

@@ -199,10 +199,10 @@ class _Run:
         serving = cluster.nodes[0].services
         with cluster.nodes[0].clocks.worn():
             constraints = Constraints(strategy=self.form.strategy, channel=self.form.channel)
-            preview = await serving.planner.preview(cluster.model.model_id, self.workload, constraints)
+            preview = await serving.planner.previews.preview(cluster.model.model_id, self.workload, constraints)
             wanted = rng.choice([plan for plan in preview.plans if len(plan.placement.seats) == self.scenario.stages])
             ask = Place(cluster.model.model_id, self.workload, Constraints(), wanted.placement)
-            placed = await serving.planner_client.place(ask)
+            placed = await serving.placer.client.place(ask)
         await cluster.until(lambda: all([i.state for i in n.instances()] == ["ready"] for n in cluster.nodes))
         self.cast = Roles(
             self.scenario,

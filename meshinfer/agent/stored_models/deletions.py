@@ -66,7 +66,7 @@ class ModelDeletions:
     def __init__(
         self, services: Services, store: ModelStore, transfers: Transfers, announce: Callable[[], Awaitable[None]]
     ) -> None:
-        self._node, self._registry, self._planner = services.this_node, services.registry, services.planner_client
+        self._node, self._registry, self._placer = services.this_node, services.registry, services.placer
         self._store, self._transfers, self._announce = store, transfers, announce
         self._drop_draft, self._idle_prefills = services.planner.drop_draft_and_slots, services.sessions.idle_prefills
         self._home, self._seats = self._node.settings.home, services.seats
@@ -80,7 +80,7 @@ class ModelDeletions:
         tried_at: dict[tuple[ModelId, int], float] = {}
         loaded: set[ModelId] = set()
         while True:
-            self._planner.node_waits.absences().deletions = tombstones = self._registry.deletions
+            self._placer.node_waits.absences().deletions = tombstones = self._registry.deletions
             pending = [each for each in tombstones.items() if not self._is_applied(*each)]
             pending = [each for each in pending if not deletion.has_own_models(each[0], self._registry.records)]
             tried_at = {each: tried_at.get(each, -math.inf) for each in pending}
@@ -102,7 +102,7 @@ class ModelDeletions:
             return False
         if not self._is_applied(model_id, deletions[model_id]):
             return True
-        absent = (each.card for each in self._planner.node_waits.absences().absent.values())
+        absent = (each.card for each in self._placer.node_waits.absences().absent.values())
         cards = *self._node.mesh.topology().nodes, *absent
         is_kept = any(model_id in kept_models(card, deletions) for card in cards)
         return not is_kept and self._store.clock_ms() < deletions[model_id] + _RECENT_MS
@@ -135,7 +135,7 @@ class ModelDeletions:
             return False
         for instance in self._instances(model_id):
             with suppress(UnknownInstance):  # another node has already unloaded the instance
-                await self._planner.delete(instance.instance_id)
+                await self._placer.client.delete(instance.instance_id)
         await self._stop_drafting(model_id)
         return True
 
@@ -156,7 +156,7 @@ class ModelDeletions:
                             await watch.changed()
 
     async def _delete(self, model_id: ModelId) -> DeletionReports:
-        own, absences = self._node.own_card(), self._planner.node_waits.absences()
+        own, absences = self._node.own_card(), self._placer.node_waits.absences()
         away = {node: each.card for node, each in absences.absent.items() if model_id in absences.models_of(each)}
         cards = {**away, **self._node.mesh.topology().by_id}.values()
         others = [card for card in cards if card.machine_id != own.machine_id and _files_on(card, model_id)]
@@ -270,15 +270,15 @@ class ModelDeletions:
         elif is_arriving and not await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id):
             raise Refused("it is being fetched")  # the fetch has not created its files yet
         if pulled_again:
-            await self._planner.loads.forget_before(model_id, at_ms)
+            await self._placer.loads.forget_before(model_id, at_ms)
         if pulled_again or await trio.to_thread.run_sync(deletion.readable_manifest, self._store, model_id):
             return
         await trio.to_thread.run_sync(deletion.delete_texts, self._home, model_id)
-        absences = self._planner.node_waits.absences()
+        absences = self._placer.node_waits.absences()
         if not any(each.state == "ready" for each in self._node.instances_of(model_id)):
             for instance in absences.interrupted(model_id):
                 absences.forget(instance.instance_id)
-            await self._planner.loads.forget(model_id)
+            await self._placer.loads.forget(model_id)
 
     def _nodes_here(self) -> set[NodeId]:
         machine_id = self._node.own_card().machine_id

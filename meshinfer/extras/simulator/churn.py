@@ -212,7 +212,7 @@ def gaps(seed: int, *, failure: bool) -> list[float]:
             halves = {cluster.model.model_id: nodes[:STAGES], other.model_id: nodes[STAGES : 2 * STAGES]}
             for model_id, half in halves.items():
                 constraints = Constraints(nodes=tuple(half))
-                await cluster.nodes[0].services.planner_client.place(Place(model_id, WORKLOAD, constraints))
+                await cluster.nodes[0].services.placer.client.place(Place(model_id, WORKLOAD, constraints))
             await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready", "ready"])
             here, there = cluster.nodes[0], cluster.nodes[STAGES]
             victim = cluster.nodes[STAGES + 1]

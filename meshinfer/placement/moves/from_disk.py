@@ -11,6 +11,7 @@ from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.moves.gate import MoveProposal
 from meshinfer.placement.planner_service import PlannerService
+from meshinfer.placement.request_cards import card_for
 from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.model_card import ModelCard
@@ -35,8 +36,8 @@ class DiskReturns:
         node, placement = self._node, instance.placement
         assert placement.stands_in_for is not None
         home = placement.stands_in_for
-        card = await self._planner.card_for(
-            Place(home.model_id, Workload(), Constraints()), replace(instance, placement=home)
+        card = await card_for(
+            self._node, Place(home.model_id, Workload(), Constraints()), replace(instance, placement=home)
         )
         everyone = with_memory_of(node.mesh.topology(), instance.instance_id)
         among = everyone.without(everyone.by_id.keys() - steady)

@@ -234,8 +234,10 @@ class PoolGrowth:
         if is_needed and tokens > limit:
             raise BadInput(f"the conversation has {tokens} tokens", expected=f"at most {limit}", do="shorten it")
         async with self._growing.hold(model_id):
-            running = [each for each in self._planner.replaceable(model_id) if not self._this_node.is_outdated(each)]
-            running = [each for each in running if not self._planner.is_extra(each)]
+            running = [
+                each for each in self._planner.known.replaceable(model_id) if not self._this_node.is_outdated(each)
+            ]
+            running = [each for each in running if not self._planner.known.is_extra(each)]
             if not running or any(each.placement.serves(tokens, images=images) for each in running):
                 return
             old = running[0].placement

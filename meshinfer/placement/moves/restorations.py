@@ -93,10 +93,10 @@ class Restorations:
     def is_wanted(self, instance: Instance) -> bool:
         """Whether this node should restore the instance's lost capacity. A redundant replica is freed instead."""
         is_led = instance.instance_id in self._led and instance.state == "ready"
-        return is_led and bool(reductions(instance.placement)) and not self._planner.is_extra(instance)
+        return is_led and bool(reductions(instance.placement)) and not self._planner.known.is_extra(instance)
 
     def _is_in_use(self, instance: Instance) -> bool:
-        is_busy = self._planner.idle_seconds(instance.instance_id) is None
+        is_busy = self._planner.known.idle_seconds(instance.instance_id) is None
         return is_busy or trio.current_time() < self._in_use_until.get(instance.placement.model_id, -math.inf)
 
     async def proposal(

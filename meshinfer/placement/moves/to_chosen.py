@@ -23,6 +23,7 @@ from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.moves.gate import MoveBackoff, MoveProposal, MoveReasons, steady_at
 from meshinfer.placement.planner_service import PlannerService
 from meshinfer.placement.remembered_placements import ChosenPlacements
+from meshinfer.placement.request_cards import card_for
 from meshinfer.planning.capacity.room import checked, grown
 from meshinfer.planning.failover.failovers import conversation_tokens
 from meshinfer.planning.failover.repair import uses_any
@@ -96,7 +97,7 @@ class ChosenReturns:
         choice = self.choices.latest.get(running.model_id)
         if choice is None or (chosen := choice.placement) is None or any(map(node.is_removed, chosen.node_ids)):
             return None
-        present = [each for each in node.instances_of(running.model_id) if not self._planner.is_deleted(each)]
+        present = [each for each in node.instances_of(running.model_id) if not self._planner.known.is_deleted(each)]
         if not present or any(is_as_chosen(each.placement, choice) for each in present):
             return None
         deleted_at_ms = self._planner.node_waits.absences().deletions.get(running.model_id, 0)
@@ -130,7 +131,7 @@ class ChosenReturns:
         if running.stands_in_for and is_as_chosen(running.stands_in_for, choice):
             return None  # `from_disk` moves the model back to the chosen placement
         request = Place(chosen.model_id, Workload(), Constraints())
-        card = await self._planner.card_for(request, replace(instance, placement=chosen))
+        card = await card_for(self._node, request, replace(instance, placement=chosen))
         tokens = conversation_tokens(running, node.mesh.topology())
         topology = with_memory_of(node.mesh.topology(), instance.instance_id)
         if not topology.by_id.keys() >= {*chosen.node_ids, *running.node_ids}:

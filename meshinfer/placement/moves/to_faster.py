@@ -167,7 +167,7 @@ class SlowPlacements:
             and not placement.embedder  # an embedder gets more instances instead of moving
             and (len(node.staying()) > 1 or bool(node.own_card().devices))  # a lone node may change engine or devices
             and node.plans_for(placement.model_id)
-            and not self._planner.is_extra(instance)
+            and not self._planner.known.is_extra(instance)
         )
 
     async def proposal(self, instance: Instance, backoff: MoveBackoff) -> MoveProposal | None:

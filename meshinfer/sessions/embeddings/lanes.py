@@ -15,7 +15,7 @@ from meshinfer.base.errors import ERRORS_BY_CODE, BadInput, MeshinferError, Peer
 from meshinfer.base.ids import InstanceId, SessionId
 from meshinfer.node.instances import Instance, keeping_order
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.model_card import EmbedderCard
 from meshinfer.sessions.answering import SILENCE_SECONDS
 from meshinfer.sessions.embeddings.dispatch import Dispatch, EmbedJob, Flight, Lane
@@ -48,7 +48,7 @@ class Lanes:
 
     Args:
         this_node: the agent.
-        planner: places further instances.
+        placer: places further instances.
         channels: the connections to the runners.
         placement: the placement of any instance of this version.
         card: the embedding model's task and vector size.
@@ -58,20 +58,20 @@ class Lanes:
     def __init__(
         self,
         this_node: ThisNode,
-        planner: PlannerClient,
+        placer: PlacementServices,
         channels: RunnerChannels,
         placement: Placement,
         card: EmbedderCard,
         nursery: trio.Nursery,
     ) -> None:
         self._this_node = this_node
-        self._planner = planner
+        self._placer = placer
         self._channels = channels
         self._placement = placement
         self._card = card
         self._nursery = nursery
         self._dispatch = Dispatch(4 * card.dimensions)
-        self._scaling = Scaling(this_node, planner, placement)
+        self._scaling = Scaling(this_node, placer, placement)
         self._instances: dict[Lane, Instance] = {}
         self._retry_at: dict[_Key, float] = {}
         self._jobs: dict[EmbedJob, _Waiter] = {}
@@ -133,7 +133,9 @@ class Lanes:
             each
             for each in node.instances_of(self._placement.model_id)
             if each.state == "ready" and each.placement.model_digest == self._placement.model_digest
-            if each.placement.embedder and not self._planner.is_deleted(each) and _key_of(each) not in self._retry_at
+            if each.placement.embedder
+            and not self._placer.known.is_deleted(each)
+            and _key_of(each) not in self._retry_at
         ]
         lanes = {_key_of(instance): lane for lane, instance in self._instances.items()}
         silent = node.mesh.doubtful() | node.mesh.out_of_reach()

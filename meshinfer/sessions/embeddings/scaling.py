@@ -17,7 +17,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
-from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
 from meshinfer.planning.workload import Constraints
 from meshinfer.topology.placement import Placement
@@ -64,9 +64,9 @@ class RecentWork:
 class Scaling:
     """Requests more instances of the embedder in `placement` when its load is high."""
 
-    def __init__(self, this_node: ThisNode, planner: PlannerClient, placement: Placement) -> None:
+    def __init__(self, this_node: ThisNode, placer: PlacementServices, placement: Placement) -> None:
         self._this_node = this_node
-        self._planner = planner
+        self._placer = placer
         self._placement = placement
         self._recent = RecentWork()
         self._high_at = -math.inf
@@ -94,7 +94,7 @@ class Scaling:
         try:
             while trio.current_time() < self._high_at + WORK_SECONDS and (nodes := self._free_nodes()):
                 request = Place(model_id, EMBEDDER_WORKLOAD, Constraints(nodes=nodes, engine=engine))
-                node = (await self._planner.place(request)).placement.seats[0].node_id
+                node = (await self._placer.client.place(request)).placement.seats[0].node_id
                 self._served_at[node] = trio.current_time()
                 log.info("%s has much work: loading it on %s too", model_id, self._this_node.called(node))
         except MeshinferError as error:
@@ -105,8 +105,8 @@ class Scaling:
     def _free_nodes(self) -> tuple[NodeId, ...]:
         """The nodes that may take another instance: they neither run this model nor are generating text."""
         node, model_id = self._this_node, self._placement.model_id
-        own = [each for each in node.instances_of(model_id) if not self._planner.is_deleted(each)]
-        if not own or any(map(node.is_outdated, own)) or self._planner.eviction.is_awaited(model_id):
+        own = [each for each in node.instances_of(model_id) if not self._placer.known.is_deleted(each)]
+        if not own or any(map(node.is_outdated, own)) or self._placer.eviction.is_awaited(model_id):
             return ()
         chats = (each for each in node.instances() if each.sessions and not each.placement.embedder)
         taken = {seat.node_id for each in (*own, *chats) for seat in each.placement.seats}

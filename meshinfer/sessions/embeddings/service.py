@@ -19,7 +19,7 @@ from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.claims import ModelUse
 from meshinfer.placement.eviction import MemoryInUse
 from meshinfer.placement.instance_choice import Begun
-from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.embedders import EMBEDDER_WORKLOAD
 from meshinfer.planning.model_card import EmbedderCard
 from meshinfer.sessions.attempts import Retries
@@ -36,10 +36,10 @@ class EmbedRequests:
     """Serves embedding requests, with one dispatcher (`Lanes`) per model version, whose tasks run in `nursery`."""
 
     def __init__(
-        self, this_node: ThisNode, planner: PlannerClient, channels: RunnerChannels, nursery: trio.Nursery
+        self, this_node: ThisNode, placer: PlacementServices, channels: RunnerChannels, nursery: trio.Nursery
     ) -> None:
         self._this_node = this_node
-        self._planner = planner
+        self._placer = placer
         self._channels = channels
         self._nursery = nursery
         self._lanes: dict[tuple[ModelId, str], Lanes] = {}
@@ -47,12 +47,12 @@ class EmbedRequests:
 
     async def embed(self, request: EmbedRequest, progressed: Callable[[], None]) -> bytes:
         """The vectors of all inputs, in their order. `progressed` is called for each sign of progress."""
-        card = (await self._planner.node_waits.model_info(request.model_id)).card.embedder
+        card = (await self._placer.node_waits.model_info(request.model_id)).card.embedder
         if card is None:
             raise BadInput(f"{request.model_id} is not an embedding model")
         if not request.inputs:
             return b""
-        job, claims = EmbedJob(request), self._planner.eviction.claims
+        job, claims = EmbedJob(request), self._placer.claims
         retries = Retries(self._this_node.settings.node_wait_seconds)
         with claims.using(request.model_id, priority_class(request.priority), is_guest=request.is_guest) as use:
             while job.missing:
@@ -65,7 +65,7 @@ class EmbedRequests:
     async def _attempt_until_done(
         self, job: EmbedJob, card: EmbedderCard, retries: Retries, use: ModelUse, progressed: Callable[[], None]
     ) -> None:
-        model_id, mesh, claims = job.request.model_id, self._this_node.mesh, self._planner.eviction.claims
+        model_id, mesh, claims = job.request.model_id, self._this_node.mesh, self._placer.claims
         watch, avoid = mesh.changes(), frozenset[NodeId]()
         begun = Begun(job.model_digest, 0, None) if job.model_digest else None
         lanes: Lanes | None = None
@@ -78,7 +78,9 @@ class EmbedRequests:
             while True:
                 instance = None
                 try:
-                    instance = await self._planner.ready_instance(model_id, EMBEDDER_WORKLOAD, waiting, avoid, 0, begun)
+                    instance = await self._placer.loader.ready_instance(
+                        model_id, EMBEDDER_WORKLOAD, waiting, avoid, 0, begun
+                    )
                     claims.begin(use)
                     begun = _begun_on(instance, begun)
                     job.model_digest = begun.model_digest
@@ -96,7 +98,7 @@ class EmbedRequests:
                     try:
                         pause = retries.failed(error, trio.current_time(), had_instance=instance is not None)
                     except MeshinferError as last:
-                        if not await self._planner.node_waits.may_be_stall(last, model_id):
+                        if not await self._placer.node_waits.may_be_stall(last, model_id):
                             raise
                         pause = retries.stalled(last, trio.current_time())
                 else:
@@ -118,7 +120,7 @@ class EmbedRequests:
             del self._lanes[key]
 
         if key not in self._lanes:
-            self._lanes[key] = Lanes(self._this_node, self._planner, self._channels, placement, card, self._nursery)
+            self._lanes[key] = Lanes(self._this_node, self._placer, self._channels, placement, card, self._nursery)
             self._nursery.start_soon(run, self._lanes[key])
         return self._lanes[key]
 

@@ -54,10 +54,12 @@ class Mesh:
 
     async def place(self, *seats: tuple[SimNode, int, int], workload: Workload = WORKLOAD) -> None:
         model = self.cluster.model
-        preview = await self.origin.services.planner.preview(model.model_id, workload, Constraints(), replaces=True)
+        preview = await self.origin.services.planner.previews.preview(
+            model.model_id, workload, Constraints(), replaces=True
+        )
         chosen = tuple(Seat(node.node_id, start, end) for node, start, end in seats)
         placement = replace(preview.plans[0].placement, seats=chosen)
-        await self.origin.services.planner_client.place(
+        await self.origin.services.placer.client.place(
             Place(model.model_id, workload, Constraints(), placement, replaces=True)
         )
 

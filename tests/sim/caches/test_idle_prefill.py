@@ -110,7 +110,7 @@ def test_it_keeps_the_salt_and_stores_nothing_private() -> None:
         assert await case.next_hit(cache_salt="key", stores_cache=False) == len(PREFIX)
         assert await case.next_hit(stores_cache=False) == 0
         (instance,) = case.origin.instances()
-        await case.origin.services.planner_client.delete(instance.instance_id)
+        await case.origin.services.placer.client.delete(instance.instance_id)
         await trio.sleep(10)
         assert await case.next_hit(cache_salt="key") == 0
 
@@ -127,7 +127,7 @@ def test_it_stays_off(reason: str) -> None:
         await case.respond(PREFIX * 4 if reason == "small pool" else PREFIX)
         (before,) = case.origin.instances()
         if reason == "unload":
-            await services.planner_client.delete(before.instance_id)
+            await services.placer.client.delete(before.instance_id)
         if reason == "clear":
             assert services.cache
             await services.cache.clear(before.placement.model_id, None)

@@ -36,7 +36,7 @@ def test_a_growing_pool_gets_8_bits_last_and_keeps_its_runner() -> None:
         assert await answers(cluster, node, 1000, 3, Workload(4096, 4))
         assert placement(node).kv_format == "f16"
         (runner,) = (each for each in cluster.fabric.runners if each.seat)
-        assert await node.services.planner_client.growth.usable_context(MODEL.model_id) > ONLY_IN_8_BITS
+        assert await node.services.placer.growth.usable_context(MODEL.model_id) > ONLY_IN_8_BITS
         assert await answers(cluster, node, ONLY_IN_8_BITS, 3)
         assert placement(node).kv_format == "q8"
         assert [each for each in cluster.fabric.runners if each.seat] == [runner]
@@ -60,7 +60,7 @@ def test_a_chosen_format_stays_when_memory_is_short() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         assert await answers(cluster, node, 100, 3)
-        assert await node.services.planner_client.growth.usable_context(MODEL.model_id) < ONLY_IN_8_BITS
+        assert await node.services.placer.growth.usable_context(MODEL.model_id) < ONLY_IN_8_BITS
         with pytest.raises(NoRoom):
             await answers(cluster, node, ONLY_IN_8_BITS, 3)
         assert placement(node).kv_cache == "f16"
@@ -71,10 +71,10 @@ def test_a_chosen_format_stays_when_memory_is_short() -> None:
 def test_a_load_changes_the_format_and_a_repair_keeps_it() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, other, _ = cluster.nodes
-        client, halves = origin.services.planner_client, Constraints(layers=((origin.node_id, 2), (other.node_id, 2)))
+        loader, halves = origin.services.placer.loader, Constraints(layers=((origin.node_id, 2), (other.node_id, 2)))
         ask = Place(MODEL.model_id, Workload(256, 1), halves, replaces=True)
-        assert (await client.load(ask)).placement.kv_format == "f16"
-        assert (await client.load(replace(ask, constraints=replace(halves, kv_cache="q8")))).placement.kv_cache == "q8"
+        assert (await loader.load(ask)).placement.kv_format == "f16"
+        assert (await loader.load(replace(ask, constraints=replace(halves, kv_cache="q8")))).placement.kv_cache == "q8"
         assert await answers(cluster, origin, 100, 3)
         cluster.kill(other)
         assert await answers(cluster, origin, 100, 3)

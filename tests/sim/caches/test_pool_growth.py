@@ -60,7 +60,7 @@ def test_a_pool_grows_on_the_same_runners_and_then_on_more_nodes() -> None:
 def test_a_pool_does_not_grow_onto_a_node_that_the_user_left_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         chosen, origin = cluster.nodes
-        client = origin.services.planner_client
+        client = origin.services.placer
         await client.load(Place(MODEL.model_id, SMALL_POOL, Constraints(exclude=(origin.node_id,)), is_fixed=True))
         assert await answers(cluster, origin, 1500, 3)
         assert await client.growth.usable_context(MODEL.model_id) < 4096
@@ -117,9 +117,9 @@ def test_a_pool_grows_so_that_a_short_question_runs_beside_a_long_prompt() -> No
 def test_the_usable_context_is_served_and_no_more() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
-        usable = await origin.services.planner_client.growth.usable_context(MODEL.model_id)
+        usable = await origin.services.placer.growth.usable_context(MODEL.model_id)
         assert await answers(cluster, origin, 10, 1, Workload())
-        assert await origin.services.planner_client.growth.usable_context(MODEL.model_id) == usable
+        assert await origin.services.placer.growth.usable_context(MODEL.model_id) == usable
         assert await answers(cluster, origin, usable - 3, 3, Workload())
         with pytest.raises(NoRoom):
             await answers(cluster, origin, usable + 1024, 3)
@@ -131,7 +131,7 @@ def test_the_usable_context_is_served_and_no_more() -> None:
 def test_an_answer_ends_where_memory_ends() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
-        usable = await node.services.planner_client.growth.usable_context(MODEL.model_id)
+        usable = await node.services.placer.growth.usable_context(MODEL.model_id)
         await trio.sleep(0.01)  # a lone node has only just started
         prompt = (1,) * (usable - 5)
         request = cluster.request(prompt, 1000)

@@ -140,7 +140,7 @@ def test_a_response_that_an_absence_cuts_short_is_computed_again(monkeypatch: py
         (laptop, away), model_id = household.laptops, MODELS[0].model_id
         household.crash(away)
         await trio.sleep(20)
-        tokens = await laptop.node.services.planner_client.growth.usable_context(model_id)
+        tokens = await laptop.node.services.placer.growth.usable_context(model_id)
         path = await submit(laptop, COMPLETIONS, model=model_id, prompt=[65] * (tokens - 3), max_tokens=6, seed=1)
         assert away.name in await awaited(laptop, path)
         assert household.last_step_at, "the row has run up to the shorter context"
@@ -158,7 +158,7 @@ def test_a_chat_loses_no_turn_to_an_absence() -> None:
         before = (await laptop.call("POST", "/api/chat", body)).json
         household.crash(away)
         await trio.sleep(LONGEST_DELAY_SECONDS + 20)
-        assert await laptop.node.services.planner_client.growth.usable_context(model_id) < before["prompt_eval_count"]
+        assert await laptop.node.services.placer.growth.usable_context(model_id) < before["prompt_eval_count"]
         for path, more in (("/api/chat", {}), ("/v1/chat/completions", {"options": None, "truncation": "auto"})):
             refused = await laptop.call("POST", path, body | more)
             assert (refused.status, f"bring {away.name} back" in str(refused.json)) == (400, True)

@@ -123,7 +123,7 @@ async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockCl
         await ask(cluster)
         split = placement(cluster)
         if case == "unloaded":
-            await own.services.planner_client.delete(own.instances()[0].instance_id)
+            await own.services.placer.client.delete(own.instances()[0].instance_id)
         cluster.kill(other)
         await trio.sleep(700 if case == "next day" else 40)
         if case == "restarted":
@@ -131,18 +131,18 @@ async def test_new_requests_and_loads_go_on_from_the_disk(autojump_clock: MockCl
             cluster.nodes[0] = own = await cluster.restart(own)
             await trio.sleep(1)
         if case == "unloaded":
-            await own.services.planner_client.load(Place(MIXTURE.model_id, WORKLOAD, Constraints()))
+            await own.services.placer.loader.load(Place(MIXTURE.model_id, WORKLOAD, Constraints()))
         await ask(cluster)
         assert is_on_disk(cluster)
         await cluster.restart(other)
         await cluster.until(lambda: is_split(cluster, split), RETURN_SECONDS)
-        assert own.services.planner.last_placements.of(MIXTURE.model_id) == split
+        assert own.services.planner.known.last_placements.of(MIXTURE.model_id) == split
 
 
 async def test_a_conversation_grows_on_the_disk_and_in_the_split_afterwards(autojump_clock: MockClock) -> None:
     model = with_experts(model_card((8 * MIB,) * 8, kv_elements_per_token=64))
     async with room(model=model) as cluster:
-        split, usable_context = placement(cluster), cluster.nodes[0].services.planner_client.growth.usable_context
+        split, usable_context = placement(cluster), cluster.nodes[0].services.placer.growth.usable_context
         before = await usable_context(model.model_id)
         cluster.stop(cluster.nodes[1])
         await ask(cluster)
@@ -213,7 +213,7 @@ async def load_in_order(cluster: Cluster, layers: tuple[tuple[NodeId, int], ...]
     ends = list(accumulate(count for _, count in layers))
     seats = tuple(Seat(node_id, end - count, end) for (node_id, count), end in zip(layers, ends, strict=True))
     wanted = Placement(MIXTURE.model_id, MIXTURE.digest, 8, "pipeline", DIRECT, 256, 1, seats)
-    await cluster.nodes[0].services.planner_client.load(Place(MIXTURE.model_id, WORKLOAD, Constraints(), wanted))
+    await cluster.nodes[0].services.placer.loader.load(Place(MIXTURE.model_id, WORKLOAD, Constraints(), wanted))
     await cluster.until(lambda: is_split(cluster, wanted))
 
 
@@ -248,7 +248,7 @@ async def test_a_model_that_cannot_go_on_waits_as_was_announced(
         async with responding(cluster) as response:
             disconnect(cluster, other)
             await trio.sleep(150)
-            (report,) = own.services.planner_client.interruptions.all()
+            (report,) = own.services.placer.interruptions.all()
             for each in (report, response.reports[0]):
                 assert f"cannot go on from disk because {why}" in each.text
             with pytest.raises(NodeAway):
@@ -275,7 +275,7 @@ async def test_a_user_can_load_a_model_with_experts_on_the_disk(autojump_clock: 
 
     async with Cluster(random.Random(1), speed=SPEED, model=MIXTURE, equip=equip).running(2) as cluster:
         wish = Place(MIXTURE.model_id, Workload(256, 1), Constraints(disk_experts="last"))
-        await cluster.nodes[0].services.planner_client.load(wish)
+        await cluster.nodes[0].services.placer.loader.load(wish)
         await ask(cluster)
         chosen = placement(cluster)
         assert (chosen.allows_disk_experts, chosen.stands_in_for) == (True, None)

@@ -145,7 +145,7 @@ def test_repairs_end_although_the_planner_misses_every_failure(monkeypatch: pyte
 
     async def scenario(cluster: Cluster) -> None:
         loads = fail_loads(cluster, KILLED, cluster.nodes[1].node_id)
-        await cluster.nodes[0].services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        await cluster.nodes[0].services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         await trio.sleep(QUIET_SECONDS)
         assert loads.total() == 1 + MOST_FAILED_REPAIRS
 
@@ -157,7 +157,7 @@ def test_a_remembered_load_does_not_follow_each_change_of_free_memory(failure: R
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         loads = fail_loads(cluster, failure)
-        await node.services.planner_client.loads.remember(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        await node.services.placer.loads.remember(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         for step in range(12):
             before = loads.total(), node.services.seats.next_epoch(instance_id_for(cluster.model.model_id))
             node.services.this_node.announce(memory_usable_bytes=(2048 + 512 * (step % 2)) * MIB)
@@ -216,7 +216,7 @@ def test_a_load_outlasts_what_a_request_outlasts(hiccup: str, is_chosen: bool) -
         first, second = cluster.nodes
         place = Place(cluster.model.model_id, WORKLOAD, Constraints())
         if is_chosen:
-            preview = await first.services.planner_client.eviction.preview(place)
+            preview = await first.services.placer.eviction.preview(place)
             place = replace(place, placement=preview.plans[0].placement, is_fixed=True)
         kills = iter([KILLED] * (hiccup == "runner"))
         cluster.fabric.load_failure = lambda node: next(kills, None) if node == second.node_id else None
@@ -263,7 +263,7 @@ def test_an_unload_ends_a_load() -> None:
     async def scenario(cluster: Cluster) -> None:
         async def unload() -> None:
             await trio.sleep(3)
-            await cluster.nodes[1].services.planner_client.delete(instance_id_for(cluster.model.model_id))
+            await cluster.nodes[1].services.placer.client.delete(instance_id_for(cluster.model.model_id))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(unload)
@@ -287,7 +287,7 @@ def test_one_crash_ends_no_load_although_earlier_loads_had_one_too(
                 next(kills, None) if node == second.node_id else None
             )
             await wait(cluster)
-            await first.services.planner_client.delete(first.instances()[0].instance_id)
+            await first.services.placer.client.delete(first.instances()[0].instance_id)
             await trio.sleep(3)
 
     simulate(mesh(is_split=True), scenario, 2)

@@ -117,7 +117,7 @@ async def test_reading_files_outwaits_a_stall_of_their_node(autojump_clock: Mock
             )
 
         cluster.network.disconnect(own.node_id, other.node_id)
-        info = await own.services.planner_client.node_waits.briefly(cluster.model.model_id, read)
+        info = await own.services.placer.node_waits.briefly(cluster.model.model_id, read)
         assert info.card == cluster.model
 
 

@@ -18,7 +18,7 @@ from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.extras.simulator.fake_channel import FakeChannel
 from meshinfer.extras.simulator.witness import SPEED
 from meshinfer.placement.instance_choice import Begun
-from meshinfer.placement.planner_client import PlannerClient
+from meshinfer.placement.services import PlacementServices
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.sessions.attempts import NO_ROOM_SECONDS
 from meshinfer.topology.card import NodeCard
@@ -97,10 +97,11 @@ def test_answer_continues_with_the_weights_that_began_it() -> None:
                 (of_another_version(card) if card.node_id == its_node else card for card in now.nodes), now.links
             )
 
-        placer = PlannerClient(with_mesh(origin.services.this_node, topology=topology), origin.services.planner)
+        node = with_mesh(origin.services.this_node, topology=topology)
+        loader = PlacementServices.of(node, origin.services.planner, origin.services.registry).loader
 
         async def nodes_for(digest: str) -> tuple[NodeId, ...]:
-            found = await placer.ready_instance(
+            found = await loader.ready_instance(
                 SMALL_MODEL.model_id, workload, lambda _: None, tokens=60, begun=Begun(digest, 60)
             )
             return found.placement.node_ids
@@ -121,7 +122,7 @@ def test_repair_reserves_fewer_sessions_if_memory_is_short(concurrency: int) -> 
 
     async def scenario(cluster: Cluster) -> None:
         first = cluster.nodes[0]
-        await first.services.planner_client.place(Place(HEAVY.model_id, Workload(256, concurrency), Constraints()))
+        await first.services.placer.client.place(Place(HEAVY.model_id, Workload(256, concurrency), Constraints()))
         await cluster.until(lambda: [i.state for i in first.instances()] == ["ready"])
         seats = first.instances()[0].placement.node_ids
         origin = next(node for node in cluster.nodes if node.node_id not in seats)
@@ -187,7 +188,7 @@ def test_repair_reserves_no_more_sessions_than_the_broken_instance_had() -> None
         for runner in cluster.fabric.runners_of(holder.node_id):
             runner.die("killed by SIGKILL")
         await cluster.until(lambda: [i.state for i in origin.instances()] == ["broken"])
-        found = await origin.services.planner_client.ready_instance(
+        found = await origin.services.placer.loader.ready_instance(
             SMALL_MODEL.model_id, Workload(128, 4), lambda _: None
         )
         assert found.placement.concurrency == 1

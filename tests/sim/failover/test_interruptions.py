@@ -32,7 +32,7 @@ pytestmark = pytest.mark.ci
 
 
 def reports(cluster: Cluster) -> list[Interruption]:
-    return cluster.nodes[0].services.planner_client.interruptions.all()
+    return cluster.nodes[0].services.placer.interruptions.all()
 
 
 def steps(cluster: Cluster) -> list[tuple[str, ...]]:
@@ -40,7 +40,7 @@ def steps(cluster: Cluster) -> list[tuple[str, ...]]:
 
 
 async def usable_context(cluster: Cluster) -> int:
-    return await cluster.nodes[0].services.planner_client.growth.usable_context(cluster.model.model_id)
+    return await cluster.nodes[0].services.placer.growth.usable_context(cluster.model.model_id)
 
 
 async def take_away(cluster: Cluster, how: str) -> None:
@@ -171,7 +171,7 @@ async def test_a_model_that_left_with_its_only_node_is_said_to_wait_for_a_reques
 async def test_a_repair_that_needs_a_smaller_pool_is_said_to_wait_for_a_request(autojump_clock: MockClock) -> None:
     async with room(model=LONG_DENSE, speed=FAST, memory_bytes=62 * MIB) as cluster:
         large = Place(cluster.model.model_id, Workload(512, 6), Constraints(), replaces=True)
-        await cluster.nodes[0].services.planner_client.load(large)
+        await cluster.nodes[0].services.placer.loader.load(large)
         await trio.sleep(30)
         cluster.kill(cluster.nodes[1])
         await trio.sleep(90)
@@ -204,7 +204,7 @@ async def test_a_wait_ends_when_the_disk_is_fast_enough_again(autojump_clock: Mo
             assert "it would decode only" in reports(cluster)[0].text
             own.services.this_node.announce(disk_read_bytes_per_second=3e9)
             await cluster.until(lambda: is_on_disk(cluster), 30)
-            assert await own.services.planner_client.disk_failovers.longest_tokens(MIXTURE.model_id)
+            assert await own.services.placer.disk_failovers.longest_tokens(MIXTURE.model_id)
         assert response.is_right
 
 

@@ -39,7 +39,7 @@ TOKENS = 100
 
 async def place_on(cluster: Cluster, through: SimNode, holders: Sequence[SimNode]) -> Placed:
     only = Constraints(nodes=tuple(node.node_id for node in holders))
-    return await through.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, only))
+    return await through.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, only))
 
 
 async def leave(node: SimNode) -> None:
@@ -95,7 +95,7 @@ async def test_leaving_node_refuses_requests_seats_and_planning(autojump_clock: 
                 await cluster.ask(leaver, cluster.request((1,), 2))
             place = Place(cluster.model.model_id, WORKLOAD, Constraints(nodes=(leaver.node_id,)))
             with pytest.raises(NoRoom, match="leaving the mesh"):
-                await other.services.planner_client.place(place)
+                await other.services.placer.client.place(place)
             # A node that has not seen its card yet gets an error from the leaving node itself.
             with pytest.raises(PeerLost, match="about to leave"):
                 await other.services.this_node.mesh.call(leaver.node_id, PLACE, encode(place), 5.0)
@@ -203,7 +203,7 @@ def test_earlier_unloading_prevents_no_later_answer_or_hand_over(
         for _ in range(2):
             placed = await place_on(cluster, taker, [leaver])
             await cluster.until(lambda: bool(taker.instances()))
-            await taker.services.planner_client.delete(placed.instance_id)
+            await taker.services.placer.client.delete(placed.instance_id)
         cluster.kill(leaver)
         leaver = await cluster.restart(leaver)
         await cluster.settle(cluster.live())

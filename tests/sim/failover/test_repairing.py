@@ -39,7 +39,7 @@ async def placed_without_its_planner(cluster: Cluster) -> tuple[dict[NodeId, Sim
     planner = members[elect(cluster.model.model_id, members)[0]]
     others = [node for node in cluster.nodes if node is not planner]
     among = Constraints(nodes=tuple(node.node_id for node in others[:3]))
-    await planner.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+    await planner.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, among))
     await cluster.ask(others[0], cluster.request((1, 2), 2))
     return members, planner, others
 
@@ -132,7 +132,7 @@ def test_parallel_requests_place_a_lost_instance_once() -> None:
         placed: list[tuple[InstanceId, int]] = []
 
         async def place() -> None:
-            answer = await planner.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+            answer = await planner.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
             placed.append((answer.instance_id, answer.epoch))
 
         async with trio.open_nursery() as askers:
@@ -155,7 +155,7 @@ def test_planner_lost_after_one_commit_does_not_cost_warm_layers(seat: int) -> N
         planner, others = members[first], [node for node in cluster.nodes if node.node_id != first]
         origin = others[0]
         among = Constraints(nodes=tuple(node.node_id for node in others[1:4]))
-        await origin.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+        await origin.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, among))
         await cluster.ask(origin, cluster.request((1, 2), 2))
         before = origin.instances()[0]
         nodes = before.placement.node_ids
@@ -225,8 +225,8 @@ def test_begun_answer_waits_while_no_live_node_has_the_files() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
         await cluster.ask(origin, cluster.request((1, 2), 2))
-        placer, back_at = origin.services.planner_client, 0.0
-        real_ready_instance = placer.ready_instance
+        loader, back_at = origin.services.placer.loader, 0.0
+        real_ready_instance = loader.ready_instance
 
         async def ready_instance(*arguments: object) -> Instance:
             if trio.current_time() < back_at:
@@ -241,7 +241,7 @@ def test_begun_answer_waits_while_no_live_node_has_the_files() -> None:
                     for runner in cluster.fabric.runners_of(node):
                         runner.die("killed by SIGKILL")
 
-        placer.ready_instance = ready_instance  # type: ignore[method-assign]
+        loader.ready_instance = ready_instance  # type: ignore[method-assign]
         assert await cluster.ask(origin, cluster.request((3,), 20), on_token) == exact_answer((3,), 7, 20)
         back_at = trio.current_time() + 5.0
         with pytest.raises(UnknownModel):  # a new request fails at once
@@ -285,7 +285,7 @@ def test_dead_link_during_the_first_steps_is_detected_within_seconds() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, *holders = cluster.nodes[:4]
         among = Constraints(nodes=tuple(node.node_id for node in holders))
-        await origin.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+        await origin.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, among))
         times: list[float] = []
 
         def came(index: int) -> None:
@@ -323,7 +323,7 @@ def test_load_in_progress_is_kept_when_another_seat_is_lost(lost: str) -> None:
         planner = members[elect(cluster.model.model_id, members)[0]]
         others = [node for node in cluster.nodes if node is not planner]
         among = Constraints(nodes=tuple(node.node_id for node in others[:3]))
-        placed = await planner.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, among))
+        placed = await planner.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, among))
         await cluster.until(lambda: [now.progress > 0.3 for now in planner.instances()] == [True])
         first, middle, last = placed.placement.node_ids
         seated = [runner for node in (first, last) for runner in cluster.fabric.runners_of(node)]

@@ -34,7 +34,7 @@ def test_resuming_node_does_not_replace_an_instance_that_others_have_repaired(mo
         sleeper = next(node for node in cluster.nodes if node.node_id == elect(model_id, ids)[0])
         others = [node for node in cluster.nodes if node is not sleeper]
         two_each = Constraints(layers=((sleeper.node_id, 2), (others[0].node_id, 2)))
-        await sleeper.services.planner_client.place(Place(model_id, WORKLOAD, two_each))
+        await sleeper.services.placer.client.place(Place(model_id, WORKLOAD, two_each))
         await cluster.until(lambda: all([i.state for i in node.instances()] == ["ready"] for node in cluster.nodes))
         # The node could place the instance on itself alone: the model fits one node.
         resumes_at[sleeper.node_id] = trio.current_time() + SLEEPS_SECONDS

@@ -81,7 +81,7 @@ class Served:
 async def place(through: SimNode, model_id: ModelId, nodes: Sequence[SimNode]) -> None:
     layers = tuple((node.node_id, SMALL_MODEL.layer_count // len(nodes)) for node in nodes)
     only = Constraints(nodes=tuple(node.node_id for node in nodes), layers=layers)
-    await through.services.planner_client.place(Place(model_id, WORKLOAD, only))
+    await through.services.placer.client.place(Place(model_id, WORKLOAD, only))
 
 
 @asynccontextmanager

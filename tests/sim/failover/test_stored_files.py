@@ -101,7 +101,7 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
         for name in ("contract", "deleted-draft"):
             await upload(laptop, name)
         await laptop.services.batches.delete(laptop.services.batches.store.get("deleted-draft"))
-        await laptop.services.planner_client.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
+        await laptop.services.placer.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
         await laptop.services.cache.clear(KIND.model_id, None)
         put_chain(laptop.block_store, conversation(1))
         cluster.join_code = OTHER_CODE
@@ -119,7 +119,7 @@ async def test_nothing_follows_a_laptop_to_another_mesh_and_all_is_there_on_its_
         assert await listed(laptop) == {"contract"}
         assert reach(laptop.block_store, conversation(1)) == 8
         assert laptop.services.batches.is_deleted("deleted-draft")
-        assert laptop.services.planner_client.loads.options_for(cluster.model.model_id)
+        assert laptop.services.placer.loads.options_for(cluster.model.model_id)
 
         laptop = await move(cluster, laptop, OTHER_CODE, None)
         await laptop.services.cache.clear("", None)
@@ -238,15 +238,13 @@ async def test_a_laptop_that_rejoins_with_the_new_code_brings_its_only_copy_back
         await trio.sleep(10)
         await upload(removed, "only")
         await removed.services.registry.put([ModelRecord(OWN, "poet", cluster.model.model_id)])
-        await removed.services.planner_client.loads.remember(
-            Place(cluster.model.model_id, Workload(128), Constraints())
-        )
+        await removed.services.placer.loads.remember(Place(cluster.model.model_id, Workload(128), Constraints()))
         returned = await move(cluster, removed, stays.roster.roster.code, stays, "returned")
         assert await listed(stays) == {"shared", "only"}
         assert [await listed(each, DataRights.LISTED) for each in (stays, returned)] == [{"shared"}, {"only"}]
         assert holds(stays, "only")
         assert own_models(stays) == {"poet"}
-        assert returned.services.planner_client.loads.options_for(cluster.model.model_id)
+        assert returned.services.placer.loads.options_for(cluster.model.model_id)
 
 
 @pytest.mark.parametrize("has_room", [True, False])

@@ -59,7 +59,7 @@ async def room(count: int = 2, on: Sequence[int] = (0, 1), **options: Any) -> As
 
 async def load(cluster: Cluster, model: ModelCard, on: Sequence[int]) -> None:
     layers = tuple((cluster.nodes[index].node_id, model.layer_count // len(on)) for index in on)
-    await cluster.nodes[0].services.planner_client.load(Place(model.model_id, WORKLOAD, Constraints(layers=layers)))
+    await cluster.nodes[0].services.placer.loader.load(Place(model.model_id, WORKLOAD, Constraints(layers=layers)))
     await cluster.until(lambda: all(each.state == "ready" for each in cluster.nodes[0].instances()), 120)
     await trio.sleep(1)
 
@@ -165,7 +165,7 @@ async def test_a_new_request_is_refused_with_the_name_of_the_node(autojump_clock
     async with room() as cluster:
         own, other = cluster.nodes
         if case == "unloaded":
-            await own.services.planner_client.delete(own.instances()[0].instance_id)
+            await own.services.placer.client.delete(own.instances()[0].instance_id)
         disconnect(cluster, other)
         await trio.sleep(30)
         if case == "restarted":
@@ -204,7 +204,7 @@ async def test_a_node_that_would_not_help_is_not_blamed(autojump_clock: MockCloc
 
 async def test_a_gap_does_not_make_clients_shorten_their_conversations(autojump_clock: MockClock) -> None:
     async with room(model=model_card((8 * MIB,) * 4, kv_elements_per_token=2048)) as cluster:
-        usable_context = cluster.nodes[0].services.planner_client.growth.usable_context
+        usable_context = cluster.nodes[0].services.placer.growth.usable_context
         before = await usable_context(cluster.model.model_id)
         await gap(cluster, 10)
         assert await usable_context(cluster.model.model_id) == before
@@ -225,7 +225,7 @@ async def test_an_unload_during_the_gap_is_not_undone_by_the_return(autojump_clo
         node = cluster.nodes[through]
         disconnect(cluster, node)
         await trio.sleep(10)
-        await node.services.planner_client.delete(node.instances()[0].instance_id)
+        await node.services.placer.client.delete(node.instances()[0].instance_id)
         await gap(cluster, 30)
         await trio.sleep(15)
         assert (node.instances(), runners(cluster)) == ((), set())
@@ -236,7 +236,7 @@ async def test_an_unload_ends_the_wait(autojump_clock: MockClock) -> None:
         own, other = cluster.nodes
         cluster.stop(other)
         await trio.sleep(10)
-        await own.services.planner_client.delete(own.instances()[0].instance_id)
+        await own.services.placer.client.delete(own.instances()[0].instance_id)
     assert isinstance(response.error, Refused)
 
 
@@ -269,7 +269,7 @@ async def test_another_model_is_evicted_only_for_a_long_gap(autojump_clock: Mock
         own, evictions = cluster.nodes[0], list[bool]()
         for seconds in (10, 40, 10):
             for instance in own.instances():
-                await own.services.planner_client.delete(instance.instance_id)
+                await own.services.placer.client.delete(instance.instance_id)
             await trio.sleep(STAY_SECONDS)
             await load(cluster, cluster.model, (0, 1))
             await load(cluster, OTHER, [2])

@@ -92,10 +92,10 @@ async def test_no_plan_uses_memory_that_was_taken_while_the_mesh_was_dormant(
         await run_in(cluster.nodes[1], memory.run)
         await become_dormant(cluster)
         planner, model_id = cluster.nodes[asker].services.planner, cluster.model.model_id
-        assert (await planner.preview(model_id, WORKLOAD, Constraints())).plans
+        assert (await planner.previews.preview(model_id, WORKLOAD, Constraints())).plans
         await become_dormant(cluster)
         available[0] = MIB
-        assert not (await planner.preview(model_id, WORKLOAD, Constraints())).plans
+        assert not (await planner.previews.preview(model_id, WORKLOAD, Constraints())).plans
         with pytest.raises(NoRoom):
             await planner.place(Place(model_id, WORKLOAD, Constraints()))
 

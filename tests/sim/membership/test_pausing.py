@@ -45,7 +45,7 @@ async def test_a_paused_node_hands_over_and_still_asks_the_mesh(autojump_clock) 
         assert await paused.services.pausing.models_needing(paused.node_id) == []
         await pause_during_a_response(cluster, paused, paused, math.inf)
         await trio.sleep(60)
-        await paused.services.planner_client.delete(paused.instances()[0].instance_id)
+        await paused.services.placer.client.delete(paused.instances()[0].instance_id)
         assert await cluster.ask(paused, cluster.request((6,), 4)) == exact_answer((6,), 7, 4)
         assert is_free(paused)
         assert await paused.services.sessions.ready() == (True, "")

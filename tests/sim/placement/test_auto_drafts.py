@@ -81,7 +81,7 @@ def test_sizes_count_by_the_bytes_that_a_token_reads() -> None:
 )
 def test_plans_and_requests_get_the_same_source(cluster: Cluster, draft: str, mtp: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
-        preview = await cluster.nodes[0].services.planner.preview(LARGE.model_id, WORKLOAD, Constraints())
+        preview = await cluster.nodes[0].services.planner.previews.preview(LARGE.model_id, WORKLOAD, Constraints())
         for each in (preview.plans[0].placement, await served(cluster)):
             assert (each.as_run.draft, each.as_run.mtp, each.draft, len(each.seats)) == (draft, mtp, "", 2)
 
@@ -92,9 +92,7 @@ def test_plans_and_requests_get_the_same_source(cluster: Cluster, draft: str, mt
 def test_the_setting_also_stops_a_named_draft_model(speculates: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         services = cluster.nodes[0].services
-        await services.planner_client.load(
-            Place(LARGE.model_id, replace(WORKLOAD, draft=SMALL.model_id), Constraints())
-        )
+        await services.placer.loader.load(Place(LARGE.model_id, replace(WORKLOAD, draft=SMALL.model_id), Constraints()))
         async with services.sessions.generate(cluster.request((1, 2), 40)) as events:
             counts = [each.drafts async for each in events if isinstance(each, Generated) and each.drafts]
         assert any(each.proposed for each in counts) == speculates
@@ -216,7 +214,7 @@ def test_switching_speculation_on_brings_the_draft_model_back(mib: int, restarte
 def test_losing_a_node_without_speculation_keeps_the_other_runner() -> None:
     async def scenario(cluster: Cluster) -> None:
         nodes = tuple((node.node_id, 4) for node in cluster.nodes[:2])
-        await cluster.nodes[0].services.planner_client.load(Place(LARGE.model_id, WORKLOAD, Constraints(layers=nodes)))
+        await cluster.nodes[0].services.placer.loader.load(Place(LARGE.model_id, WORKLOAD, Constraints(layers=nodes)))
         await served(cluster)
         own = set(cluster.nodes[0].services.seats.runners.pids().values())
         cluster.kill(cluster.nodes[1])

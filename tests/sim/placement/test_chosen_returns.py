@@ -41,7 +41,7 @@ async def choose(cluster: Cluster, at: int = 0, **constraints: Any) -> Placement
     constraints = constraints or {"layers": ((cluster.nodes[1].node_id, 2),)}
     request = Place(cluster.model.model_id, WORKLOAD, Constraints(**constraints), replaces=True, is_fixed=True)
     services = cluster.nodes[at].services
-    chosen = (await services.planner_client.load(request)).placement
+    chosen = (await services.placer.loader.load(request)).placement
     await services.chosen_returns.choices.placed(request, chosen)
     await services.chosen_returns.choices.remember(request)
     await cluster.until(lambda: is_split(cluster, chosen), 60)

@@ -86,9 +86,9 @@ def test_an_idle_model_is_evicted_for_its_vram() -> None:
 def test_a_forced_engine_outlasts_a_repair_and_a_restart() -> None:
     async def scenario(cluster: Cluster) -> None:
         ask = Place(MODEL.model_id, SMALL_POOL, Constraints(engine="llama"))
-        placed = await cluster.nodes[0].services.planner_client.load(ask)
+        placed = await cluster.nodes[0].services.placer.loader.load(ask)
         holder, origin = sorted(cluster.nodes, key=lambda node: node.node_id not in placed.placement.node_ids)
-        await origin.services.planner_client.loads.remember(ask)
+        await origin.services.placer.loads.remember(ask)
         cluster.kill(holder)
         assert await answers(cluster, origin, 100, 3)
         assert (placement(origin).engines, placement(origin).node_ids) == (("llama",), (origin.node_id,))
@@ -126,8 +126,8 @@ def test_experts_go_to_the_disk_last_and_only_if_allowed() -> None:
         (node,) = cluster.nodes
         ask = Place(model.model_id, Workload(256, 1), Constraints())
         with pytest.raises(NoRoom, match="It would run with --experts-on-disk"):
-            await node.services.planner_client.load(ask)
-        await node.services.planner_client.load(replace(ask, constraints=Constraints(disk_experts="last")))
+            await node.services.placer.loader.load(ask)
+        await node.services.placer.loader.load(replace(ask, constraints=Constraints(disk_experts="last")))
         assert await answers(cluster, node, 100, 3)
         assert placement(node).seats[0].offload.disk_expert_layers == 2
 

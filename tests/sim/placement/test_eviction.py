@@ -77,12 +77,12 @@ def test_a_node_frees_its_own_idle_model_for_a_pull_and_keeps_the_options_of_its
         async with trio.open_nursery() as clients:
             clients.start_soon(ask, cluster, other, A, 200)
             await cluster.until(lambda: any(each.sessions for each in holder.instances()))
-            assert not await holder.services.planner_client.free_if_idle(A)
+            assert not await holder.services.placer.client.free_if_idle(A)
         await cluster.until(lambda: not any(each.sessions for node in cluster.nodes for each in node.instances()))
-        assert not await other.services.planner_client.free_if_idle(A)
-        assert await holder.services.planner_client.free_if_idle(A)
+        assert not await other.services.placer.client.free_if_idle(A)
+        assert await holder.services.placer.client.free_if_idle(A)
         await cluster.until(lambda: not holder.instances())
-        assert cluster.nodes[0].services.planner_client.loads.options_for(A)
+        assert cluster.nodes[0].services.placer.loads.options_for(A)
 
     simulate(cluster_of(), scenario, 2)
 
@@ -146,7 +146,7 @@ def test_a_pinned_model_is_loaded_at_the_start_and_stays() -> None:
         await cluster.until(lambda: loaded(node) == {A})
         with pytest.raises(NoRoom, match="beside the pinned a"):
             await ask(cluster, node, B)
-        await node.services.planner_client.delete(node.instances()[0].instance_id)
+        await node.services.placer.client.delete(node.instances()[0].instance_id)
         await trio.sleep(10)
         assert loaded(node) == set()
 
@@ -192,10 +192,10 @@ def test_a_preview_and_a_load_count_on_eviction() -> None:
         (node,) = cluster.nodes
         await ask(cluster, node, A)
         place = Place(B, WORKLOAD, Constraints())
-        preview = await node.services.planner_client.eviction.preview(place)
+        preview = await node.services.placer.eviction.preview(place)
         assert preview.plans
         assert (preview.evicts, loaded(node)) == ((A,), {A})
-        await node.services.planner_client.load(place)
+        await node.services.placer.loader.load(place)
         await cluster.until(lambda: loaded(node) == {B})
 
     simulate(cluster_of(), scenario, 1)
@@ -209,7 +209,7 @@ def test_a_preview_gives_up_what_a_request_does(memory_mib: int, pool_tokens: in
         (node,), workload = cluster.nodes, Workload(2048, 4)
         await ask(cluster, node, A)
         asks = [Place(B, each, Constraints()) for each in pool_sizes(workload, 1, 2048)]
-        chosen, preview = await preview_first(asks, node.services.planner_client.eviction.preview)
+        chosen, preview = await preview_first(asks, node.services.placer.eviction.preview)
         assert (chosen.workload.pool_tokens, preview.evicts) == (pool_tokens, evicts)
         await cluster.ask(node, cluster.request((1,), 1, model_id=B, workload=workload))
         assert preview.plans[0].placement in [each.placement for each in node.instances()]
@@ -221,8 +221,8 @@ def test_a_preview_gives_up_what_a_request_does(memory_mib: int, pool_tokens: in
 async def load(cluster: Cluster, node: SimNode, model_id: ModelId) -> None:
     """As `meshinfer load MODEL --context 512 --concurrency 2`."""
     place = Place(model_id, Workload(512, 2), Constraints())
-    await node.services.planner_client.load(place)
-    await node.services.planner_client.loads.remember(replace(place, replaces=True))
+    await node.services.placer.loader.load(place)
+    await node.services.placer.loads.remember(replace(place, replaces=True))
     await cluster.until(lambda: model_id in loaded(node))
 
 
@@ -246,7 +246,7 @@ def test_a_load_survives_a_restart_until_any_node_unloads_it() -> None:
         await load(cluster, cluster.nodes[0], LARGE)
         one, other = await restart_all(cluster)
         assert pools(one) == {LARGE: 1024}
-        await other.services.planner_client.delete(other.instances()[0].instance_id)
+        await other.services.placer.client.delete(other.instances()[0].instance_id)
         one, _ = await restart_all(cluster)
         assert pools(one) == {}
 
@@ -271,7 +271,7 @@ def test_an_evicted_model_comes_back_with_its_options_when_asked_or_restarted() 
 def test_a_forgotten_load_does_not_come_back() -> None:
     async def scenario(cluster: Cluster) -> None:
         await load(cluster, cluster.nodes[0], A)
-        assert await cluster.nodes[0].services.planner_client.loads.forget(A)
+        assert await cluster.nodes[0].services.placer.loads.forget(A)
         (node,) = await restart_all(cluster)
         assert pools(node) == {}
 
@@ -280,7 +280,7 @@ def test_a_forgotten_load_does_not_come_back() -> None:
 
 def test_a_load_comes_back_with_a_smaller_pool_if_memory_is_short() -> None:
     async def scenario(cluster: Cluster) -> None:
-        await cluster.nodes[0].services.planner_client.loads.remember(Place(A, Workload(), Constraints()))
+        await cluster.nodes[0].services.placer.loads.remember(Place(A, Workload(), Constraints()))
         (node,) = await restart_all(cluster)
         assert 0 < pools(node)[A] < Workload().pool_tokens
 
@@ -294,11 +294,11 @@ def test_a_remembered_load_names_its_engine_only_if_that_is_not_the_default(engi
         placement = Placement(A, "00", 4, "pipeline", DIRECT, 256, 1, (Seat(node.node_id, 0, 4),), engine=engine)
         posted = placement_from_json(json.loads(json.dumps(placement_to_json(placement))))
         load = Place(A, Workload(), Constraints(), posted)
-        await node.services.planner_client.loads.remember(load)
+        await node.services.placer.loads.remember(load)
         (entry,) = json.loads((node.home / FILE_NAME).read_text())
         assert entry["placement"].get("engine") == stored
         (node,) = await restart_all(cluster)
-        assert node.services.planner_client.loads.options_for(A) == load
+        assert node.services.placer.loads.options_for(A) == load
 
     simulate(cluster_of(), scenario, 1)
 

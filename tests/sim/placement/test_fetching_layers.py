@@ -54,7 +54,7 @@ def cluster() -> Cluster:
 
 
 async def place(cluster: Cluster) -> None:
-    await cluster.nodes[0].services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+    await cluster.nodes[0].services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
 
 
 def runners(cluster: Cluster) -> int:
@@ -89,7 +89,7 @@ def test_a_deleted_instance_fetches_nothing_more(fetches: Fetches) -> None:
     async def scenario(cluster: Cluster) -> None:
         await place(cluster)
         await cluster.until(lambda: fetches.under_way == runners(cluster) == 2)
-        await cluster.nodes[0].services.planner_client.delete(cluster.nodes[0].instances()[0].instance_id)
+        await cluster.nodes[0].services.placer.client.delete(cluster.nodes[0].instances()[0].instance_id)
         await cluster.until(lambda: fetches.under_way == runners(cluster) == 0, timeout_seconds=1)
 
     simulate(cluster(), scenario, 3)

@@ -47,7 +47,7 @@ def planner_of(node: SimNode, answer: Exception | None = None) -> PlannerService
 def test_a_model_of_the_hub_is_planned_before_it_is_pulled() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
-        preview = await planner_of(node).preview(MODEL, WORKLOAD, Constraints())
+        preview = await planner_of(node).previews.preview(MODEL, WORKLOAD, Constraints())
         assert preview.download == DOWNLOAD
         chosen = preview.plans[0]
         assert len(chosen.placement.seats) == 2, "each node has memory for five of its eight layers"
@@ -56,7 +56,7 @@ def test_a_model_of_the_hub_is_planned_before_it_is_pulled() -> None:
             "the others fetch from this node"
         )
 
-        held = await planner_of(node).preview(cluster.model.model_id, WORKLOAD, Constraints())
+        held = await planner_of(node).previews.preview(cluster.model.model_id, WORKLOAD, Constraints())
         assert (held.download, held.plans[0].fetches) == (None, ())
 
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 3)
@@ -69,10 +69,10 @@ def test_a_model_with_lost_layers_is_planned_for_a_pull() -> None:
         whole = node.services.this_node.mesh.topology()
         topology = Topology.of((replace(each, models=(), parts=(part,)) for each in whole.nodes), whole.links)
         planner = PlannerService(with_mesh(node.services.this_node, topology=lambda: topology), node.services.seats)
-        refused = await planner.preview(card.model_id, WORKLOAD, Constraints())
+        refused = await planner.previews.preview(card.model_id, WORKLOAD, Constraints())
         assert not refused.plans
         assert "--spread" in refused.refusals[0].explanation
-        assert (await planner.preview(card.model_id, WORKLOAD, Constraints(), pulls=True)).plans
+        assert (await planner.previews.preview(card.model_id, WORKLOAD, Constraints(), pulls=True)).plans
 
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 3)
 
@@ -95,13 +95,13 @@ def test_without_the_hub_a_model_of_the_catalogue_is_estimated_after_one_attempt
         hub = HubModels(node.transport, nobody, node.mesh.topology, tmp_path, describe)
         planner = PlannerService(replace(node.services.this_node, hub_models=hub), node.services.seats)
         for _ in range(2):
-            preview = await planner.preview(form.model_id, WORKLOAD, Constraints())
+            preview = await planner.previews.preview(form.model_id, WORKLOAD, Constraints())
             assert preview.plans
             assert preview.download is not None
             assert preview.download.is_offline
         assert asked == [form.model_id]
         with pytest.raises(type(error)):  # a pull needs the real card
-            await planner.preview(form.model_id, WORKLOAD, Constraints(), pulls=True)
+            await planner.previews.preview(form.model_id, WORKLOAD, Constraints(), pulls=True)
 
     whole_agents.simulate(Cluster(random.Random(1), memory_bytes=4096 * MIB), scenario, 1)
 
@@ -110,9 +110,9 @@ def test_why_a_model_of_the_hub_is_not_planned() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
         with pytest.raises(BadInput, match=r"^it cannot run$"):
-            await planner_of(node, BadInput("it cannot run")).preview(MODEL, WORKLOAD, Constraints())
+            await planner_of(node, BadInput("it cannot run")).previews.preview(MODEL, WORKLOAD, Constraints())
         offline = planner_of(node, PeerLost("the hub cannot be reached"))
         with pytest.raises(PeerLost, match=r"no node has.*cannot be reached.*Connect a laptop"):
-            await offline.preview(MODEL, WORKLOAD, Constraints())
+            await offline.previews.preview(MODEL, WORKLOAD, Constraints())
 
     whole_agents.simulate(Cluster(random.Random(1)), scenario, 1)

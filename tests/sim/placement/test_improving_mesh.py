@@ -89,7 +89,7 @@ def test_a_slow_laptop_gets_no_layers_only_for_a_larger_kv_cache(
         mesh = TimedMesh([SimLaptop(1, 3 * GIB), SimLaptop(speed)], model=MODEL)
         mesh.workload = Workload(tokens, 4)
         async with mesh.serving():
-            await mesh.nodes[0].services.planner_client.delete(instance(mesh).instance_id, is_automatic=True)
+            await mesh.nodes[0].services.placer.client.delete(instance(mesh).instance_id, is_automatic=True)
             await trio.sleep(30)
             await mesh.respond(mesh.text(8), 5)
             placement = instance(mesh).placement

@@ -89,7 +89,7 @@ async def test_no_timer_runs_without_an_instance(autojump_clock: MockClock) -> N
     async with Cluster(random.Random(1), speed=SPEED, memory_bytes=400 * MIB, settings=awake).running(1) as cluster:
         own, steps = cluster.nodes[0], Steps()
         await choose(cluster, nodes=(own.node_id,))
-        await own.services.planner_client.delete(own.instances()[0].instance_id)
+        await own.services.placer.client.delete(own.instances()[0].instance_id)
         await trio.sleep(30)
         trio.lowlevel.add_instrument(steps)
         await trio.sleep(60)

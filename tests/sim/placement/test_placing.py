@@ -6,20 +6,20 @@ These tests run whole agents with the exact engine on virtual time. `test_servin
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Literal
+from types import SimpleNamespace
+from typing import Any, Literal, cast
 
 import pytest
 import trio
 import trio.testing
 
 from meshinfer.base.errors import DeadlineExceeded, NoRoom, PeerLost, Refused
-from meshinfer.base.ids import InstanceId, ModelId, NodeId, PlacementId, instance_id_for
+from meshinfer.base.ids import ModelId, NodeId, PlacementId, instance_id_for
 from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster, SimNode, with_mesh
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.extras.simulator.witness import NODE_BYTES, SPEED
 from meshinfer.node.election import elect
 from meshinfer.node.instances import Instance
-from meshinfer.placement.instance_choice import Begun
 from meshinfer.placement.leasing import MAX_PLANNINGS
 from meshinfer.placement.planner_client import PlannerClient
 from meshinfer.placement.planner_service import PlannerService
@@ -29,7 +29,6 @@ from meshinfer.topology.card import LAST_EPOCH
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.messages import COMMIT, LEASE, Deletion, Lease, LeaseAnswer, Place, SeatRef
-from meshinfer.wire.requests import Waiting
 from tests.sim import whole_agents
 
 
@@ -59,7 +58,7 @@ def test_node_leaves_even_if_its_instance_is_deleted_meanwhile(after_seconds: fl
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leaver.services.leave, "node left")
             await trio.sleep(after_seconds)
-            await other.services.planner_client.delete(instance.instance_id)
+            await other.services.placer.client.delete(instance.instance_id)
         assert leaver.services.this_node.own_card().seats == ()
         assert cluster.fabric.runners_of(leaver.node_id) == []
 
@@ -85,7 +84,7 @@ def test_request_uses_the_instance_with_enough_context_before_and_after_a_repair
     async def scenario(cluster: Cluster) -> None:
         origin, small, large = cluster.nodes[0], Workload(64, 1), Workload(256, 1)
         for count, workload in enumerate((small, large), start=1):
-            await origin.services.planner_client.place(Place(cluster.model.model_id, workload, Constraints()))
+            await origin.services.placer.client.place(Place(cluster.model.model_id, workload, Constraints()))
             await cluster.until(lambda count=count: [i.state for i in origin.instances()] == ["ready"] * count)
         (fits,) = (i for i in origin.instances() if i.placement.context_tokens == 256)
         assert fits.instance_id > min(i.instance_id for i in origin.instances()), "by id, the other one would be used"
@@ -104,7 +103,7 @@ def test_request_uses_the_instance_with_enough_context_before_and_after_a_repair
 async def delete_and_restart_planner(cluster: Cluster) -> tuple[Instance, SimNode]:
     """Returns the deleted instance, and a node that remembers the deletion. The planner has forgotten all epochs."""
     instance = await one_ready(cluster)
-    await cluster.nodes[0].services.planner_client.delete(instance.instance_id)
+    await cluster.nodes[0].services.placer.client.delete(instance.instance_id)
     await cluster.until(lambda: all(node.instances() == () for node in cluster.nodes))
     first = elect(cluster.model.model_id, [node.node_id for node in cluster.nodes])[0]
     planner = next(node for node in cluster.nodes if node.node_id == first)
@@ -118,8 +117,8 @@ def test_restarted_planner_places_on_itself_above_a_deletion() -> None:
     async def scenario(cluster: Cluster) -> None:
         _, origin = await delete_and_restart_planner(cluster)
         ask = Place(cluster.model.model_id, WORKLOAD, Constraints(exclude=(origin.node_id,)))
-        placed = await origin.services.planner_client.place(ask)  # no lease tells the planner of the deletion
-        assert not origin.services.planner.is_deleted(placed)
+        placed = await origin.services.placer.client.place(ask)  # no lease tells the planner of the deletion
+        assert not origin.services.planner.known.is_deleted(placed)
 
     whole_agents.simulate(Cluster(random.Random(1), memory_bytes=4 * NODE_BYTES), scenario, 2)
 
@@ -127,7 +126,7 @@ def test_restarted_planner_places_on_itself_above_a_deletion() -> None:
 def test_planner_unaware_of_a_deletion_places_at_the_first_request() -> None:
     async def scenario(cluster: Cluster) -> None:
         instance, other = await delete_and_restart_planner(cluster)
-        placed = await other.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+        placed = await other.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
         assert placed.epoch > instance.epoch + 1, "above the deletion"
         await cluster.until(lambda: [i.state for i in other.instances()] == ["ready"])
 
@@ -140,7 +139,7 @@ def test_encoded_activations_serve_ordinary_requests_and_survive_a_repair() -> N
 
         async def place(encoding: Literal["", "int8", "exact"]) -> Placement:
             ask = Place(cluster.model.model_id, WORKLOAD, Constraints(activations=encoding))
-            return (await origin.services.planner_client.place(ask)).placement
+            return (await origin.services.placer.client.place(ask)).placement
 
         placement = await place("int8")
         assert placement.activations == "int8"
@@ -173,7 +172,7 @@ def test_placing_in_a_large_mesh_needs_no_existing_connections() -> None:
         await cluster.until(lambda: [i.state for i in node.instances()] == ["ready"])
         assert len(await cluster.ask(node, cluster.request((1,), tokens=3))) == 3
         near = node.transport.peers()
-        freed, unconfirmed = await node.services.planner_client.delete(placed.instance_id)
+        freed, unconfirmed = await node.services.placer.client.delete(placed.instance_id)
         assert (set(freed), unconfirmed) == (set(placed.placement.node_ids), ())
         planner = elect(cluster.model.model_id, [each.node_id for each in cluster.nodes])[0]
         assert node.transport.peers() <= near | {planner}, "a deletion must not connect to uninvolved nodes"
@@ -277,7 +276,7 @@ def test_deletion_ends_the_answers_of_an_instance(deleting: int) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask)
             await begun.wait()
-            await node.services.planner_client.delete(instance.instance_id)
+            await node.services.placer.client.delete(instance.instance_id)
         await trio.sleep(10)
         assert all(each.instances() == () for each in cluster.nodes), "nothing places it again"
         assert len(await cluster.ask(node, cluster.request((1,), tokens=2))) == 2, "but a new request does"
@@ -296,7 +295,7 @@ def test_deletion_ends_the_requests_that_wait_for_an_instance() -> None:
                 nursery.start_soon(ask, origin)
             await cluster.until(lambda: all([i.state for i in n.instances()] == ["loading"] for n in cluster.nodes))
             node = cluster.nodes[0]
-            await node.services.planner_client.delete(node.instances()[0].instance_id)
+            await node.services.placer.client.delete(node.instances()[0].instance_id)
         await trio.sleep(10)
         assert all(each.instances() == () for each in cluster.nodes)
 
@@ -387,30 +386,22 @@ def test_answer_waiting_for_memory_uses_a_node_that_is_reachable_again() -> None
         out_of_reach = frozenset({far.node_id})
         avoided: list[frozenset[NodeId]] = []
 
-        class Interrupted(PlannerClient):
+        async def ready_instance(
+            model_id: ModelId, workload: Workload, waiting: Any, avoid: frozenset[NodeId], *more: Any
+        ) -> Instance:
             """First a neighbour is lost, then there is no memory without it, then it is reachable again."""
+            nonlocal out_of_reach
+            avoided.append(avoid)
+            if len(avoided) == 1:
+                raise PeerLost("a channel broke")
+            if len(avoided) == 2:
+                out_of_reach = frozenset[NodeId]()
+                raise NoRoom("without it")
+            return await node.services.placer.loader.ready_instance(model_id, workload, waiting, avoid, *more)
 
-            async def ready_instance(
-                self,
-                model_id: ModelId,
-                workload: Workload,
-                waiting: Callable[[Waiting], None],
-                avoid: frozenset[NodeId] = frozenset(),
-                tokens: int = 0,
-                begun: Begun | None = None,
-                warm: InstanceId | None = None,
-            ) -> Instance:
-                nonlocal out_of_reach
-                avoided.append(avoid)
-                if len(avoided) == 1:
-                    raise PeerLost("a channel broke")
-                if len(avoided) == 2:
-                    out_of_reach = frozenset[NodeId]()
-                    raise NoRoom("without it")
-                return await super().ready_instance(model_id, workload, waiting, avoid, tokens, begun, warm)
-
+        placer = node.services.placer._replace(loader=cast("Any", SimpleNamespace(ready_instance=ready_instance)))
         this_node = with_mesh(node.services.this_node, out_of_reach=lambda: out_of_reach)
-        sessions = Sessions(this_node, Interrupted(this_node, node.services.planner), node.services.channels)
+        sessions = Sessions(this_node, placer, node.services.channels)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sessions.run)
             interrupted = replace(node, services=node.services._replace(sessions=sessions))
@@ -436,7 +427,7 @@ def test_refused_replacement_leaves_the_running_placement_alone() -> None:
             Place(cluster.model.model_id, WORKLOAD, Constraints(), far, replaces=True),
         ):
             with pytest.raises(NoRoom):
-                await origin.services.planner_client.place(wish)
+                await origin.services.placer.client.place(wish)
         await trio.sleep(5.0)
         assert [(each.epoch, each.state) for each in origin.instances()] == [(before.epoch, "ready")]
         assert {node.name: cluster.fabric.runners_of(node.node_id) for node in cluster.nodes} == runners
@@ -449,8 +440,8 @@ def test_a_replacement_can_reserve_less() -> None:
         await one_ready(cluster)
         services, model = cluster.nodes[0].services, cluster.model.model_id
         less = replace(WORKLOAD, context_tokens=WORKLOAD.context_tokens // 2)
-        preview = await services.planner.preview(model, less, Constraints(), replaces=True)
-        placed = await services.planner_client.place(Place(model, less, Constraints(), replaces=True))
+        preview = await services.planner.previews.preview(model, less, Constraints(), replaces=True)
+        placed = await services.placer.client.place(Place(model, less, Constraints(), replaces=True))
         assert preview.plans[0].placement.context_tokens == placed.placement.context_tokens == less.context_tokens
 
     simulate(scenario, 3)
@@ -462,13 +453,13 @@ def test_replacement_uses_the_memory_of_all_running_instances_and_answers_go_on(
         origin = cluster.nodes[0]
         _, others = holders_and_others(cluster, before)
         others_only = Constraints(nodes=tuple(node.node_id for node in others))
-        await origin.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, others_only))
+        await origin.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, others_only))
         await cluster.until(lambda: [each.state for each in origin.instances()] == ["ready", "ready"])
         wish = Place(cluster.model.model_id, replace(WORKLOAD, concurrency=3), Constraints(), replaces=True)
         placed: list[Placement] = []
 
         async def change() -> None:
-            placed.append((await origin.services.planner_client.place(wish)).placement)
+            placed.append((await origin.services.placer.client.place(wish)).placement)
 
         async with trio.open_nursery() as nursery:
 

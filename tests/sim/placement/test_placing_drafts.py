@@ -24,7 +24,7 @@ SMALL = model_card((MIB,) * 2, model_id=ModelId("phantom/small"), digest="5a11")
 def test_next_epoch_has_the_draft_model_again(victim: int) -> None:
     async def scenario(cluster: Cluster) -> None:
         ask = Place(cluster.model.model_id, replace(WORKLOAD, draft=SMALL.model_id), Constraints())
-        await cluster.nodes[0].services.planner_client.place(ask)
+        await cluster.nodes[0].services.placer.client.place(ask)
         await cluster.until(lambda: [each.state for each in cluster.nodes[0].instances()] == ["ready"])
         (instance,) = cluster.nodes[0].instances()
         assert instance.placement.draft == SMALL.model_id
@@ -44,6 +44,6 @@ def test_a_draft_model_that_nobody_has() -> None:
     async def scenario(cluster: Cluster) -> None:
         ask = Place(cluster.model.model_id, replace(WORKLOAD, draft="who/knows"), Constraints())
         with pytest.raises(UnknownModel, match="who/knows"):
-            await cluster.nodes[0].services.planner_client.place(ask)
+            await cluster.nodes[0].services.placer.client.place(ask)
 
     simulate(Cluster(random.Random(1)), scenario, 3)

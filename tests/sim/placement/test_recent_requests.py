@@ -70,7 +70,7 @@ def test_a_model_that_fits_stays_whole_and_every_node_knows_its_workload() -> No
                         break  # as at a stop string
             await trio.sleep(10)
 
-            preview = await fast.services.planner.preview(MODEL_ID, mesh.workload, Constraints())
+            preview = await fast.services.planner.previews.preview(MODEL_ID, mesh.workload, Constraints())
 
             assert fast.instances()[0].placement.node_ids == preview.plans[0].placement.node_ids == (fast.node_id,)
             sizes = preview.recent_workload
@@ -78,7 +78,9 @@ def test_a_model_that_fits_stays_whole_and_every_node_knows_its_workload() -> No
             shown = preview_to_json(MODEL_ID, preview, fast.mesh.topology())
             assert {each["prediction"]["prompt_tokens"] for each in shown if not each["error"]} == {2048}
             chosen = replace(mesh.workload, has_chosen_sizes=True)
-            assert (await fast.services.planner.preview(MODEL_ID, chosen, Constraints())).recent_workload is None
+            assert (
+                await fast.services.planner.previews.preview(MODEL_ID, chosen, Constraints())
+            ).recent_workload is None
 
     run_repeatably(main, 1)
 

@@ -26,7 +26,7 @@ from tests.sim.whole_agents import simulate
 def test_running_placement_is_preferred_among_equals() -> None:
     async def scenario(cluster: Cluster) -> None:
         planner, model_id = cluster.nodes[0].services.planner, cluster.model.model_id
-        before = await planner.preview(model_id, WORKLOAD, Constraints())
+        before = await planner.previews.preview(model_id, WORKLOAD, Constraints())
         first = before.plans[0].placement
         other = next(
             plan.placement
@@ -35,11 +35,14 @@ def test_running_placement_is_preferred_among_equals() -> None:
         )
         placed = await planner.place(Place(model_id, WORKLOAD, Constraints(), other))
         await cluster.until(lambda: [each.state for each in cluster.nodes[0].instances()] == ["ready"])
-        after = await planner.preview(model_id, WORKLOAD, Constraints())
+        after = await planner.previews.preview(model_id, WORKLOAD, Constraints())
         assert after.plans[0].placement == placed.placement == other
         assert first in [plan.placement for plan in after.plans], "the running instance's memory counts as free"
         barred = Constraints(exclude=(other.node_ids[0],))
-        assert other.node_ids[0] not in (await planner.preview(model_id, WORKLOAD, barred)).plans[0].placement.node_ids
+        assert (
+            other.node_ids[0]
+            not in (await planner.previews.preview(model_id, WORKLOAD, barred)).plans[0].placement.node_ids
+        )
 
     simulate(Cluster(random.Random(1)), scenario, 4)
 
@@ -80,7 +83,7 @@ async def test_estimated_links_of_candidates_are_measured(tmp_path: Path) -> Non
         origin_certificate_der=b"",
         in_thread=in_thread,
     )
-    preview = await Services.of(this_node).planner.preview(model.card.model_id, Workload(), Constraints())
+    preview = await Services.of(this_node).planner.previews.preview(model.card.model_id, Workload(), Constraints())
     seats = [plan.placement.seats for plan in preview.plans if len(plan.placement.seats) > 1]
     assert seats
     for each in seats:

@@ -97,7 +97,7 @@ def test_a_load_moves_to_a_laptop_that_starts_later_unless_a_conversation_begins
         (node,) = cluster.nodes
         await trio.sleep(1)
         load = Place(MODEL.model_id, Workload(WANTED.context_tokens, 1), Constraints())
-        await node.services.planner_client.load(load)
+        await node.services.placer.loader.load(load)
         assert lacks(node) == {"kv_cache"}
         late = await cluster.start("late", node.home.with_name("late"))
         offer(late, AMPLE_MIB)
@@ -126,7 +126,7 @@ def test_a_user_who_then_chooses_8_bits_and_one_slot_keeps_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         node = await reduced(cluster)
         chosen = Place(MODEL.model_id, replace(WANTED, concurrency=1), Constraints(kv_cache="q8"))
-        await node.services.planner_client.load(chosen)
+        await node.services.placer.loader.load(chosen)
         offer(node, AMPLE_MIB)
         await trio.sleep(in_use_seconds(ONLY_IN_8_BITS) + SOON_SECONDS)
         assert (lacks(node), placement(node).kv_format, placement(node).slots) == (set(), "q8", 1)
@@ -138,7 +138,7 @@ def test_experts_leave_the_disk() -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
         await trio.sleep(1)
-        await node.services.planner_client.load(
+        await node.services.placer.loader.load(
             Place(MIXTURE.model_id, Workload(256, 1), Constraints(disk_experts="last"))
         )
         assert lacks(node) == {"experts"}
@@ -153,7 +153,7 @@ def test_experts_leave_the_disk() -> None:
 def test_a_draft_model_that_gave_way_to_a_long_conversation_returns(named: str) -> None:
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
-        await node.services.planner_client.load(Place(LARGE.model_id, Workload(256, 1, draft=named), Constraints()))
+        await node.services.placer.loader.load(Place(LARGE.model_id, Workload(256, 1, draft=named), Constraints()))
         assert (await served(cluster)).as_run.draft == SMALL.model_id
         await served(cluster, 7000)
         assert lacks(node) == {"drafts"}

@@ -30,7 +30,7 @@ def two_laptops() -> TimedMesh:
 
 async def answered(mesh: TimedMesh, needed_tokens: int = 0) -> Placement:
     origin = mesh.live()[0]
-    await origin.services.planner_client.growth.grow(MODEL.model_id, needed_tokens, frozenset(), is_needed=True)
+    await origin.services.placer.growth.grow(MODEL.model_id, needed_tokens, frozenset(), is_needed=True)
     await mesh.respond(mesh.text(8), 2, origin)
     (instance,) = origin.instances()
     return instance.placement
@@ -66,7 +66,7 @@ def test_the_cut_and_the_needed_context_are_remembered(event: str) -> None:
                 mesh.laptops = [SLOW, FAST]
                 await restart(mesh)
             else:
-                await mesh.nodes[0].services.planner_client.delete(mesh.nodes[0].instances()[0].instance_id)
+                await mesh.nodes[0].services.placer.client.delete(mesh.nodes[0].instances()[0].instance_id)
                 await mesh.until(lambda: not mesh.nodes[0].instances())
             assert await answered(mesh) == before
 
@@ -78,7 +78,7 @@ def test_a_load_resets_the_context_and_keeps_the_cut() -> None:
         async with two_laptops().serving() as mesh:
             first = await answered(mesh)
             await answered(mesh, 30_000)
-            await mesh.nodes[0].services.planner_client.load(
+            await mesh.nodes[0].services.placer.loader.load(
                 Place(MODEL.model_id, Workload(), Constraints(), replaces=True)
             )
             assert await answered(mesh) == first
@@ -96,6 +96,6 @@ def test_a_damaged_file_is_replaced() -> None:
             await restart(mesh)
             before = await answered(mesh, 0)
             await restart(mesh)
-            assert mesh.live()[1].services.planner.last_placements.of(MODEL.model_id) == before
+            assert mesh.live()[1].services.planner.known.last_placements.of(MODEL.model_id) == before
 
     run_repeatably(scenario, 1)

@@ -132,7 +132,7 @@ def test_extra_slots_do_not_make_the_pool_grow():
 @pytest.mark.parametrize(("chosen", "limit"), [(0, 32), (4, 0), (8, 8)], ids=["by 0.7.0", "fixed", "limited"])
 def test_a_remembered_load_keeps_its_slot_limit(chosen: int, limit: int):
     async def scenario(cluster: Cluster) -> None:
-        client = cluster.nodes[0].services.planner_client
+        client = cluster.nodes[0].services.placer
         await trio.sleep(5)
         await client.loads.remember(Place(MODEL.model_id, USUAL, Constraints(max_concurrency=chosen)))
         await client.restore(MODEL.model_id)
@@ -147,7 +147,7 @@ def test_a_user_can_change_the_limit_of_a_running_model():
         await burst(cluster, 1, 2)
         for chosen, limit in ((4, 0), (64, 64)):
             request = Place(MODEL.model_id, USUAL, Constraints(max_concurrency=chosen), replaces=True)
-            assert (await cluster.nodes[0].services.planner_client.place(request)).placement.max_concurrency == limit
+            assert (await cluster.nodes[0].services.placer.client.place(request)).placement.max_concurrency == limit
             await trio.sleep(5)
 
     simulate(mesh(), scenario, 1)

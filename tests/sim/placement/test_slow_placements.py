@@ -135,7 +135,7 @@ async def test_a_placement_that_a_person_chose_stays(chosen: str, autojump_clock
         constraints = Constraints(strategy="pipeline" if chosen == "strategy" else "")
         placement = planned.placement if chosen == "placement" else None
         ask = Place(WHOLE.model_id, WORKLOAD, constraints, placement, replaces=True, is_fixed=True)
-        await cluster.nodes[0].services.planner_client.place(ask)
+        await cluster.nodes[0].services.placer.client.place(ask)
         cluster.fabric.slowdowns[slow] = 30
         assert (await answer(cluster, 120)).placement.node_ids == (slow,)
 
@@ -152,7 +152,7 @@ async def test_memory_that_is_gone_refuses_new_layers_but_not_a_repair(autojump_
         cluster.kill(lost)
         repaired = await answer(cluster, 5, short)
         assert repaired.placement.seats[0] == before.placement.seats[0]
-        await short.services.planner_client.delete(repaired.instance_id)
+        await short.services.placer.client.delete(repaired.instance_id)
         await trio.sleep(5)
         with pytest.raises(NoRoom):
-            await short.services.planner_client.place(Place(SPLIT.model_id, WORKLOAD, Constraints()))
+            await short.services.placer.client.place(Place(SPLIT.model_id, WORKLOAD, Constraints()))

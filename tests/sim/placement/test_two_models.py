@@ -52,7 +52,7 @@ def test_requests_waiting_for_one_model_do_not_delay_another() -> None:
         planner = next(node for node in cluster.nodes if node.node_id == elect(cluster.model.model_id, ids)[0])
         origin, *others = (node for node in cluster.nodes if node is not planner)
         on_planner = Constraints(nodes=(planner.node_id,))
-        await origin.services.planner_client.place(Place(SMALL.model_id, WORKLOAD, on_planner))
+        await origin.services.placer.client.place(Place(SMALL.model_id, WORKLOAD, on_planner))
         await cluster.until(lambda: [i.state for i in origin.instances()] == ["ready"])
         for node in others[:2]:
             cluster.stop(node)

@@ -69,7 +69,7 @@ class Mesh(Cluster):
 
     async def load_on(self, node: SimNode) -> None:
         ask = Place(EMBEDDER.model_id, EMBEDDER_WORKLOAD, Constraints(nodes=(node.node_id,)))
-        await self.nodes[0].services.planner_client.place(ask)
+        await self.nodes[0].services.placer.client.place(ask)
         await self.until(lambda: node in self.serving())
 
 
@@ -200,7 +200,7 @@ def test_an_unload_ends_a_request() -> None:
 
         async def unload() -> None:
             await mesh.until(lambda: mesh.steps > 2)
-            await node.services.planner_client.delete(node.instances()[0].instance_id)
+            await node.services.placer.client.delete(node.instances()[0].instance_id)
 
         async with trio.open_nursery() as users:
             users.start_soon(unload)

@@ -303,7 +303,7 @@ async def test_a_request_with_images_prefers_the_instance_with_an_encoder(
         origin, (one, *others) = cluster.nodes[0], [node.node_id for node in cluster.nodes]
         for nodes, images in ((one,), False), (tuple(others), True):
             place = Place(cluster.model.model_id, replace(WORKLOAD, images=images), Constraints(nodes=nodes))
-            await origin.services.planner_client.place(place)
+            await origin.services.placer.client.place(place)
         await cluster.until(lambda: [each.state for each in origin.instances()] == ["ready"] * 2)
         await ask(cluster, origin, TEXT, TEXT)
         await ask(cluster, origin, TEXT, TEXT, CAT, TEXT)

@@ -201,7 +201,7 @@ def test_a_laptop_is_left_out(why: str) -> None:
         elif why == "fixed":
             await burst(mesh)
             ask = Place(DENSE.model_id, mesh.workload, Constraints((first.node_id,)), replaces=True, is_fixed=True)
-            await first.services.planner_client.load(ask)
+            await first.services.placer.loader.load(ask)
         await trio.sleep(2)
         await burst(mesh, 3)
         assert sites(mesh) == [0]

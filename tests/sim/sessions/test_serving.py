@@ -87,14 +87,16 @@ def test_answer_continues_exactly_after_a_node_is_lost(seed: int, stops: bool, s
 
     async def scenario(cluster: Cluster) -> None:
         rng = random.Random(seed)
-        preview = await cluster.nodes[0].services.planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
+        preview = await cluster.nodes[0].services.planner.previews.preview(
+            cluster.model.model_id, WORKLOAD, Constraints()
+        )
         count = len(cluster.model.layers)
         cuts = pairwise(count * index // stages for index in range(stages + 1))
         nodes = rng.sample(cluster.nodes, stages)
         # Set explicitly, since the planner would use no more nodes than necessary.
         seats = tuple(Seat(node.node_id, start, end) for node, (start, end) in zip(nodes, cuts, strict=True))
         placement = replace(preview.plans[0].placement, seats=seats)
-        await cluster.nodes[0].services.planner_client.place(
+        await cluster.nodes[0].services.placer.client.place(
             Place(cluster.model.model_id, WORKLOAD, Constraints(), placement)
         )
         await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready"])
@@ -153,14 +155,14 @@ def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(i
 
         async def nodes_for(context_tokens: int) -> int:
             workload = replace(WORKLOAD, context_tokens=context_tokens)
-            plans = (await planner.preview(model_id, workload, Constraints())).plans
+            plans = (await planner.previews.preview(model_id, workload, Constraints())).plans
             return len(plans[0].placement.node_ids) if plans else 0
 
         large = WORKLOAD.context_tokens
         while await nodes_for(large) != 3:
             large += 64
         ask = Place(model_id, replace(WORKLOAD, context_tokens=large), Constraints())
-        await cluster.nodes[0].services.planner_client.place(ask)
+        await cluster.nodes[0].services.placer.client.place(ask)
         await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready"])
         origin = cluster.nodes[0]
         victim = cluster.nodes[1]
@@ -183,8 +185,8 @@ def test_short_answer_does_not_reduce_the_context_of_a_long_one() -> None:
     async def scenario(cluster: Cluster) -> None:
         planner, model_id = cluster.nodes[0].services.planner, cluster.model.model_id
         large = replace(WORKLOAD, context_tokens=640, concurrency=2)
-        assert len((await planner.preview(model_id, large, Constraints())).plans[0].placement.node_ids) == 3
-        await cluster.nodes[0].services.planner_client.place(Place(model_id, large, Constraints()))
+        assert len((await planner.previews.preview(model_id, large, Constraints())).plans[0].placement.node_ids) == 3
+        await cluster.nodes[0].services.placer.client.place(Place(model_id, large, Constraints()))
         await cluster.until(lambda: [i.state for i in cluster.nodes[0].instances()] == ["ready"])
         origin, victim = cluster.nodes[:2]
 
@@ -257,7 +259,7 @@ def test_lost_planner_leaves_no_leases_behind(seed: int) -> None:
 
 
 async def lease_a_seat(cluster: Cluster, node: SimNode) -> SeatRef:
-    preview = await node.services.planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
+    preview = await node.services.planner.previews.preview(cluster.model.model_id, WORKLOAD, Constraints())
     plan = next(plan for plan in preview.plans if node.node_id in plan.placement.node_ids)
     index = plan.placement.node_ids.index(node.node_id)
     instance_id = instance_id_for(cluster.model.model_id, 0)
@@ -323,7 +325,7 @@ def test_repair_planned_with_a_lost_node_keeps_the_other_layers(seed: int) -> No
     async def scenario(cluster: Cluster) -> None:
         rng = random.Random(seed)
         planner = cluster.nodes[0].services.planner
-        preview = await planner.preview(cluster.model.model_id, WORKLOAD, Constraints())
+        preview = await planner.previews.preview(cluster.model.model_id, WORKLOAD, Constraints())
         seats = rng.choice([plan.placement for plan in preview.plans]).seats
         placement = replace(preview.plans[0].placement, seats=seats)
         await planner.place(Place(cluster.model.model_id, WORKLOAD, Constraints(), placement))
@@ -357,7 +359,7 @@ def test_origins_agree_on_the_next_planner_when_the_first_has_just_died(seed: in
         async def place(node: SimNode) -> None:
             assert victim.node_id in node.mesh.topology().by_id
             placed.append(
-                await node.services.planner_client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
+                await node.services.placer.client.place(Place(cluster.model.model_id, WORKLOAD, Constraints()))
             )
 
         cluster.kill(victim)
@@ -383,13 +385,13 @@ def test_deletion_frees_every_node_and_allows_the_same_placement_again(seed: int
     async def scenario(cluster: Cluster) -> None:
         node = cluster.nodes[0]
         model_id = cluster.model.model_id
-        preview = await node.services.planner.preview(model_id, WORKLOAD, Constraints())
+        preview = await node.services.planner.previews.preview(model_id, WORKLOAD, Constraints())
         ask = Place(model_id, WORKLOAD, Constraints(), preview.plans[-1].placement)
         for _ in range(2):
-            placed = await node.services.planner_client.place(ask)
+            placed = await node.services.placer.client.place(ask)
             assert placed.placement == ask.placement
             await cluster.until(lambda: [i.state for i in node.instances()] == ["ready"])
-            freed, unconfirmed = await cluster.nodes[1].services.planner_client.delete(placed.instance_id)
+            freed, unconfirmed = await cluster.nodes[1].services.placer.client.delete(placed.instance_id)
             assert unconfirmed == ()
             assert set(freed) == set(placed.placement.node_ids)
             assert min(freed.values()) > 0
@@ -461,7 +463,7 @@ def test_instance_deleted_during_its_repair_stays_deleted(seed: int) -> None:
             await trio.sleep(rng.choice([rng.uniform(0, 0.02), rng.uniform(0, 2.0)]))
             node = rng.choice(cluster.nodes)
             (instance,) = node.instances()
-            await node.services.planner_client.delete(instance.instance_id)
+            await node.services.placer.client.delete(instance.instance_id)
             await cluster.until(lambda: all(n.instances() == () for n in cluster.nodes), timeout_seconds=2.0)
             for _ in range(24):  # longer than the interval between two repairs
                 await trio.sleep(0.5)

@@ -217,7 +217,7 @@ def test_a_small_laptop_loads_some_layers_joins_in_mid_prompt_and_frees_them_wit
         steps.clear()
         await mesh.respond(mesh.text(5000), 1)  # more than the pool that it has loaded with
         assert steps[0].start == 4999
-        await decoder.services.planner_client.delete(decoder.instances()[0].instance_id)
+        await decoder.services.placer.client.delete(decoder.instances()[0].instance_id)
         await mesh.until(lambda: not mesh.fabric.standbys_of(helper.node_id))
 
     play(TimedMesh((SimLaptop(), SimLaptop(0.8, 4 * GIB))), scenario)
