@@ -10,8 +10,7 @@ import logging
 import os
 import socket
 import sys
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
@@ -25,7 +24,6 @@ from meshinfer.api.admin.recent_warnings import RecentWarnings
 from meshinfer.api.app import ApiAddress, listen, make_app, serve
 from meshinfer.api.http.tls import ApiCertificate
 from meshinfer.api.security.auth import is_loopback
-from meshinfer.base.build import build_version
 from meshinfer.base.errors import MeshinferError, only_error_in
 from meshinfer.base.garbage import collect_when_calm
 from meshinfer.base.ids import NodeId
@@ -45,8 +43,7 @@ from meshinfer.models.renewal import keep_renewed
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.node.dormancy import wake_for_request
-from meshinfer.node.logs.log_file import writing_log
-from meshinfer.node.logs.wording import LIFETIME
+from meshinfer.node.logs.lifetime import logging_lifetime, show_signs_of_life
 from meshinfer.node.model_files.files import keep_spare_copies
 from meshinfer.sessions.tokenizer_preload import load_tokenizers_ahead, served_directories
 from meshinfer.system.confinement.readable import hide
@@ -67,7 +64,6 @@ from meshinfer.transport.mesh_key import OwnMesh, remember
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
 
 log = logging.getLogger(__name__)
-lifetime = logging.getLogger(LIFETIME)
 
 SWITCH_SECONDS = 0.0005
 """How long another thread may hold the GIL while the event loop waits for it.
@@ -159,39 +155,22 @@ async def run_agent(
         warnings.listening(),
         one_agent(settings.home, settings.models_path),
         without_leftovers(settings.home),
-        writing_log(settings.home, [settings.models_path], [settings.api_key]),
-        _logging_start_and_end(),
+        logging_lifetime(settings) as trace,
         listen(settings) as listener,
     ):
-        certificate = await trio.to_thread.run_sync(ApiCertificate.of, settings)
-        setup = await AgentSetup.measure(settings, on_step, further)
-        while True:
-            agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
-            # The API port stays open while the agent restarts with a new identity, so clients wait and are not refused.
-            with listener.dup() as own_listener:
-                await _run_until_left(agent, own_listener, certificate, on_step, on_started, on_change, patience)
-            if not agent.is_identity_spent:
-                return
-            setup = await setup.with_new_identity()
-
-
-@contextmanager
-def _logging_start_and_end() -> Generator[None]:
-    """Log the agent's start, its end and any failure. The terminal gets separate messages."""
-    lifetime.info("meshinfer %s starts.", build_version())
-    try:
-        yield
-    except Exception as failure:
-        error = only_error_in(failure) if isinstance(failure, ExceptionGroup) else failure
-        while isinstance(failure, ExceptionGroup):
-            failure = failure.exceptions[0]
-        if isinstance(error, MeshinferError):
-            lifetime.error("meshinfer has failed: %s", error)
-        else:
-            lifetime.error("meshinfer has crashed", exc_info=failure)
-        raise
-    finally:
-        lifetime.info("meshinfer ends.")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(show_signs_of_life, trace, name="signs of life")
+            certificate = await trio.to_thread.run_sync(ApiCertificate.of, settings)
+            setup = await AgentSetup.measure(settings, on_step, further)
+            while True:
+                agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
+                # The API port stays open during a restart with a new identity, so clients wait and are not refused.
+                with listener.dup() as own_listener:
+                    await _run_until_left(agent, own_listener, certificate, on_step, on_started, on_change, patience)
+                if not agent.is_identity_spent:
+                    break
+                setup = await setup.with_new_identity()
+            nursery.cancel_scope.cancel()
 
 
 async def _run_until_left(

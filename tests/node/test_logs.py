@@ -107,3 +107,12 @@ def test_the_log_is_bounded_and_its_pages_fit_a_message(tmp_path: Path) -> None:
     assert len(encode(read_log(tmp_path, LogQuery()))) < 256 * 1024
     log_file.delete_log(tmp_path)
     assert not list(tmp_path.iterdir())
+
+
+def test_starts_and_losses_outlast_the_log(tmp_path: Path) -> None:
+    milestones = ["meshinfer 0.1.0+abc starts.", "ben was lost. `meshinfer doctor` says what to check."]
+    with writing_log(tmp_path, (), ()):
+        for text in (*milestones, "smollm2-135m is ready on ben.", *["x" * 5000] * 600):
+            notices.info(text)
+
+    assert [each for each in texts(tmp_path) if not each.startswith("x")] == milestones

@@ -32,6 +32,8 @@ MAY_READ_IT = {
     "extras/batches/cli/jobs.py": "age of a job, which outlives the command",
     "cli/bench/measuring.py": "date of a measurement",
     "cli/commands/cache.py": "age of a block; the stamp of a switch, without an agent",
+    "cli/doctor/crashes.py": "the time of a crash",
+    "system/kills.py": "the period that is searched in the system's log",
     "cli/doctor/machine.py": "comparison with a server's clock, to find a wrong one",
     "cli/agents/home_cache.py": "the stamp of a clear, without an agent",
     "cli/commands/logs.py": "the option --since",

@@ -37,7 +37,7 @@ def _repeats(one: Finding, earlier: list[Finding]) -> bool:
 def _checks(
     place: Path, api: str | None, home: Path | None, api_key: str
 ) -> Iterable[tuple[str, Callable[[], list[Finding]]]]:
-    from meshinfer.cli.doctor import confinement, machine, network
+    from meshinfer.cli.doctor import confinement, crashes, machine, network
     from meshinfer.cli.doctor.machine import sleep
 
     def one(check: Callable[[], Finding | None]) -> Callable[[], list[Finding]]:
@@ -46,6 +46,7 @@ def _checks(
     settings, unreadable = machine.settings(place)
     yield "comparing versions", one(machine.versions)
     yield "comparing versions", one(machine.system)
+    yield "reading the log", one(partial(crashes.last_crash, place))
     yield "reading the settings", lambda: unreadable
     yield "checking disk and memory", one(partial(machine.disk, place, settings.models_dir))
     yield "checking disk and memory", one(machine.memory)

@@ -18,14 +18,17 @@ import msgspec
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.node_names import known_models, known_names, with_names
-from meshinfer.node.logs.wording import is_for_people, shared_text
-from meshinfer.system.files import read_file, remove
+from meshinfer.node.logs.abrupt_ends import abrupt_end, delete_trace
+from meshinfer.node.logs.wording import is_for_people, milestone_of, shared_text
+from meshinfer.system.files import read_file, remove, write_atomically
 from meshinfer.system.privacy import touch_private
 from meshinfer.system.redaction import replaced, secret_texts, without_paths_and_ids
 from meshinfer.wire.logs import MAX_TEXT_CHARACTERS, LogEntry, LogPage, LogQuery
 
-_NAMES = ("log.jsonl.1", "log.jsonl")
-"""File names of the rotated log and the current log."""
+_NAMES = ("log.jsonl.2", "log.jsonl.1", "log.jsonl")
+"""File names of the milestones of older logs, the rotated log and the current log."""
+_OLD_MILESTONES = 200
+"""How many of each kind outlast their log, so that a laptop that drops out all day displaces no update."""
 _FILE_BYTES = 512 * 1024
 """Size at which the log is rotated, about 3,000 messages."""
 _PAGE_BYTES = 128 * 1024
@@ -40,9 +43,15 @@ class _Line:
 
 
 def read_log(home: Path, query: LogQuery, *, is_for_owner: bool = False) -> LogPage:
-    """The entries that `query` selects. They are redacted unless `is_for_owner`. Blocks on disk I/O."""
+    """The entries that `query` selects. They are redacted unless `is_for_owner`. Blocks on disk I/O.
+
+    They include an abrupt end that the next agent has yet to log.
+    """
     lines = list(_lines(home))
     last = lines[-1].entry.number if lines else 0
+    if end := abrupt_end(home):
+        last, time = last + 1, max(end.time, lines[-1].entry.time if lines else 0.0)
+        lines.append(_Line(LogEntry(last, time, "error" if end.level == logging.ERROR else "info", _cut(end.text))))
     after = query.after if query.after <= last else 0  # start over if the log was deleted since the last query
     entries = [
         replace(line.entry, text=line.whole) if is_for_owner and line.whole else line.entry
@@ -59,15 +68,21 @@ def read_log(home: Path, query: LogQuery, *, is_for_owner: bool = False) -> LogP
     return LogPage(tuple(entries), last)
 
 
+def entries_in(home: Path) -> list[LogEntry]:
+    """All that agents have logged, redacted. Blocks."""
+    return [line.entry for line in _lines(home)]
+
+
 def delete_log(home: Path) -> None:
+    delete_trace(home)
     for name in _NAMES:
         with suppress(FileNotFoundError):
             remove(home / name)
 
 
-def _lines(home: Path) -> Iterator[_Line]:
+def _lines(home: Path, names: Iterable[str] = _NAMES) -> Iterator[_Line]:
     decoder = msgspec.json.Decoder(_Line)
-    for name in _NAMES:
+    for name in names:
         with suppress(OSError):
             for line in read_file(home / name).splitlines():
                 with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # a crash or a full disk can cut a line
@@ -106,7 +121,7 @@ class _Entries(QueueHandler):
 class _LogFile(RotatingFileHandler):
     def __init__(self, home: Path, private: Mapping[str, str]) -> None:
         super().__init__(home / _NAMES[-1], maxBytes=_FILE_BYTES, backupCount=1, encoding="utf-8", delay=True)
-        self._private = private
+        self._home, self._private = home, private
         self._number = max((line.entry.number for line in _lines(home)), default=0)
 
     def _open(self) -> Any:
@@ -114,6 +129,18 @@ class _LogFile(RotatingFileHandler):
         file = super()._open()
         file.write("\n" * bool(file.tell()))  # end a line that a crash has cut
         return file
+
+    def doRollover(self) -> None:  # noqa: N802
+        """Keep the milestones of the log that is dropped."""
+        old = {line.entry.number: line for line in _lines(self._home, _NAMES[:2])}
+        kinds: dict[str | None, list[int]] = {}
+        for number, line in old.items():
+            kinds.setdefault(milestone_of(line.entry.text), []).append(number)
+        kept = sorted(number for kind, numbers in kinds.items() if kind for number in numbers[-_OLD_MILESTONES:])
+        super().doRollover()
+        if kept:
+            with suppress(OSError):
+                write_atomically(self._home / _NAMES[0], msgspec.json.Encoder().encode_lines(old[it] for it in kept))
 
     def emit(self, record: logging.LogRecord) -> None:
         self._number += 1

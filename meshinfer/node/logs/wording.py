@@ -8,8 +8,10 @@ string and numeric arguments. A traceback keeps its frames and the error's type.
 from __future__ import annotations
 
 import logging
+import re
 import traceback
 from pathlib import Path
+from typing import Literal
 
 NOTICES = "meshinfer.cli.commands.up"
 """The logger for the messages about mesh changes, which `api.admin.notices` formats."""
@@ -50,6 +52,22 @@ _IMPERSONAL = (
 _RELAYING = "meshinfer.machine.gpu_nodes"
 """The logger that forwards all messages of this machine's other GPU nodes. Its arguments are always redacted."""
 _LEFT_OUT = "<private>"
+
+Milestone = Literal["start", "update", "end", "crash", "loss"]
+START = re.compile(r"meshinfer (\S+) starts\.")
+_MILESTONES: dict[Milestone, re.Pattern[str]] = {
+    "start": START,
+    "update": re.compile(r"meshinfer was changed from "),
+    "end": re.compile(r"meshinfer (ends|has failed)\b"),
+    "crash": re.compile(r"meshinfer (ended abruptly|has crashed)\b"),
+    "loss": re.compile(r".{1,140}? (was lost\. |was away for |(joined|is back|left)\.$)|the mesh has a new join code"),
+}
+"""They match the redacted text, so that they also apply to the logs of earlier releases."""
+
+
+def milestone_of(text: str) -> Milestone | None:
+    """What a message tells, if it is one that outlasts a flood of others. A `loss` includes a laptop's arrival."""
+    return next((kind for kind, pattern in _MILESTONES.items() if pattern.match(text)), None)
 
 
 def is_for_people(record: logging.LogRecord) -> bool:

@@ -18,6 +18,7 @@ import httpx
 import psutil
 import pytest
 
+from meshinfer.cli.doctor.crashes import last_crash
 from meshinfer.system.agent_process import START_SECONDS, STOP_SECONDS, RunningAgent, agent, ending, start
 from meshinfer.system.signals import ask_to_end
 from meshinfer.transport.home_lock import agent_runs, api_of, pid_of
@@ -200,6 +201,15 @@ def test_signals_end_the_agent_cleanly(tmp_path: Path, how: str, sighup_enabled:
         assert ending.process.wait(STOP_SECONDS) == 0
         assert "Traceback" not in ending.log()
         assert not (tmp_path / "agent.pid").exists()
+    assert last_crash(tmp_path) is None
+
+
+def test_a_killed_agent_leaves_a_trace(tmp_path: Path):
+    with agent(tmp_path, "--no-discovery") as killed:
+        assert last_crash(tmp_path) is None
+        killed.kill()
+
+    assert "meshinfer ended abruptly" in meshinfer("logs", home=tmp_path).stdout
 
 
 @pytest.mark.posix("Windows cannot send this signal to one process")
@@ -323,3 +333,4 @@ def test_second_ctrl_c_does_not_wait_for_answers(running: RunningAgent):
     _, alive = psutil.wait_procs(runners, timeout=STOP_SECONDS)
     assert alive == []
     assert "Traceback" not in running.log()
+    assert last_crash(running.home) is None
