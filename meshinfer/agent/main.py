@@ -45,6 +45,7 @@ from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.node.dormancy import wake_for_request
 from meshinfer.node.logs.lifetime import logging_lifetime, show_signs_of_life
 from meshinfer.node.model_files.files import keep_spare_copies
+from meshinfer.node.records.laptops import keep_described
 from meshinfer.sessions.tokenizer_preload import load_tokenizers_ahead, served_directories
 from meshinfer.system.confinement.readable import hide
 from meshinfer.system.files import raise_open_files_limit, without_leftovers
@@ -226,6 +227,7 @@ async def _start_services(agent: AgentParts, nursery: trio.Nursery) -> None:
     await nursery.start(mesh.run, name="mesh")
     start(_follow_invitations, mesh, settings, agent.setup.membership, network.keyring, name="invitations")
     start(agent.services.run, name="services")
+    start(keep_described, agent.services.this_node, agent.services.registry, name="laptop's record")
     start(agent.pulls.run, name="pulls")
     start(agent.spreading.run, name="shares")
     start(agent.deletions.run, name="deleted models")

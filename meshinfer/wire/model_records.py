@@ -15,6 +15,7 @@
     client-key a SHA-256    the key with this hash belongs to the client `label` (`api.security.client_keys`)
     sign-outs  key and node the browsers of one key that signed out at one node (`api.security.sign_outs`)
     mesh-name  "name"       the mesh has the host name `label` (`wire.mesh_name`)
+    laptop     a node id    that node's release and hardware, written by itself (`node.records.laptops`)
     namesake   a model id   several models have this id, and here it means `model_id`; derived, and never stored
 
 Of two records with the same kind and key, the later one wins. A name without `model_id`, or a key without `label`, is a tombstone.
@@ -44,6 +45,7 @@ SIGN_OUTS = "sign-outs"
 OWNERS_SIGN_OUTS = "owner"
 """The label of the sign-outs of owners' browsers. Those of a client have the id of its key."""
 MESH_NAME = "mesh-name"
+LAPTOP = "laptop"
 NAMESAKE = "namesake"
 MAX_LABEL_CHARACTERS = 64
 

@@ -26,13 +26,16 @@ from safetensors.numpy import load_file, save_file
 from tokenizers import Tokenizer, pre_tokenizers
 from typer.testing import CliRunner
 
+from meshinfer.base.build import build_version
 from meshinfer.cli.app import app
 from meshinfer.cli.chat.repl import Conversation
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
+from meshinfer.node.records.files import read_records
 from meshinfer.system.agent_process import end
+from meshinfer.wire.model_records import LAPTOP
 from tests import slow_except
 from tests.cli.document_files import letter, write_files
 from tests.e2e.mesh import HTTP, PLACE_SECONDS, SETTLE_SECONDS, LocalMesh, get, instances, local_mesh, wait_until
@@ -608,6 +611,8 @@ def test_a_report_and_anothers_log_have_no_secret_name_or_address(mesh: LocalMes
     report = file.read_text(encoding="utf-8")
     for part in ("laptop 1 → laptop 2", "## Log of laptop 2", "laptop 1 joined", "GENERATED TOKENS/S", "versions"):
         assert part in report
+    laptops = (each.settings.parameters for each in read_records(Path(home)) if each.kind == LAPTOP)
+    assert [each["version"] for each in laptops] == [build_version()] * len(LAYERS), "known also while they are away"
     nodes = get(mesh.url("alpha"), "/topology")["nodes"]
     hosts = [address.rpartition(":")[0].strip("[]") for node in nodes.values() for address in node["addresses"]]
     code = HTTP.post(f"{mesh.url('alpha')}/invitation").json()["join_code"]

@@ -37,6 +37,7 @@ MAY_READ_IT = {
     "cli/doctor/machine.py": "comparison with a server's clock, to find a wrong one",
     "cli/agents/home_cache.py": "the stamp of a clear, without an agent",
     "cli/commands/logs.py": "the option --since",
+    "cli/report/excerpt.py": "the time of a message",
     "cli/output/log_lines.py": "the time of a message",
     "cli/commands/keys.py": "the date of a key",
     "models/progress.py": "age of a file",

@@ -67,6 +67,7 @@ from meshinfer.base.ids import InstanceId, ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import alias_of
 from meshinfer.node.instances import Instance, is_extra_among, unknown_instance
+from meshinfer.node.records.laptops import last_known
 from meshinfer.placement.fallback_steps import preview_first
 from meshinfer.planning.capacity.pool_sizes import context_limit
 from meshinfer.planning.changes import FurtherLaptop, with_changes
@@ -116,7 +117,9 @@ class ControlApi(Endpoints):
         """Live nodes, the links between them, and the laptops that are away."""
         del request
         topology, away = self._backend.topology(), self._backend.away()
-        return await json_made_in_thread(lambda: {**topology.to_json(), **({"away": away} if away else {})})
+        known = {node: facts for node in away if (facts := last_known(self._backend.registry, node))}
+        absent = {name: value for name, value in (("away", away), ("last_known", known)) if value}
+        return await json_made_in_thread(lambda: topology.to_json() | absent)
 
     @route("GET", "/topology/losses", answer=LossesAnswer)
     async def _losses(self, request: Request) -> Response:

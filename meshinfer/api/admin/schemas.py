@@ -207,12 +207,14 @@ Nodes = dict[str, NodeAnswer]
 class TopologyAnswer(TypedDict):
     """The mesh topology. `nodes` maps the id of each live node to its card and links.
 
-    `away` has the names of the laptops that belong to the mesh but are not live, by id.
+    `away` has the names of the laptops that belong to the mesh but are not live, by id. `last_known` has their
+    release and hardware, in the fields of `nodes`.
     """
 
     digest: str
     nodes: Nodes
     away: NotRequired[dict[str, str]]
+    last_known: NotRequired[dict[str, dict[str, Any]]]
 
 
 class StateAnswer(TypedDict):

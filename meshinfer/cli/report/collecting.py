@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from meshinfer.base.errors import DeadlineExceeded, Forbidden, MeshinferError, UnknownModel
@@ -34,9 +34,6 @@ from meshinfer.wire.logs import LogEntry, LogQuery
 if TYPE_CHECKING:
     from meshinfer.api.admin.schemas import InstanceAnswer, Nodes
 
-_LOG_ENTRIES = 200
-"""The number of messages from each laptop's log, about 20 KB."""
-
 
 @dataclass
 class MeshFacts:
@@ -48,6 +45,8 @@ class MeshFacts:
     names: dict[str, str] = field(default_factory=dict[str, str])
     """The name of each laptop by its id, also of those that are away. The asked one comes first."""
     nodes: Nodes = field(default_factory=dict)
+    last_known: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The release and hardware of the laptops that are away."""
     instances: list[InstanceAnswer] = field(default_factory=list)
     model_ids: set[str] = field(default_factory=set[str])
     logs: dict[str, list[LogEntry] | MeshinferError] = field(default_factory=dict)
@@ -76,7 +75,7 @@ def collect(
     try:
         _ask_mesh(facts, agent_url(api, home, updates=False), api_key)
     except NoAgent, DeadlineExceeded:  # the checks say so
-        facts.logs[""] = _latest(partial(read_log, place))
+        facts.logs[""] = _whole(partial(read_log, place))
     facts.findings = run_checks(api, home, api_key, tell)
     facts.private |= {name: "<laptop>" for name in known_names().values() if name not in facts.names.values()}
     if self_test:
@@ -86,7 +85,7 @@ def collect(
 
 def _ask_mesh(facts: MeshFacts, url: str, api_key: str) -> None:
     topology, here = get(url, api_key, "/topology"), get(url, api_key, "/node_id")
-    facts.nodes = topology["nodes"]
+    facts.nodes, facts.last_known = topology["nodes"], topology.get("last_known", {})
     names = {node_id: node["name"] for node_id, node in facts.nodes.items()} | topology.get("away", {})
     facts.names = dict(sorted(names.items(), key=lambda each: each[0] != here))
     facts.instances = get(url, api_key, "/instance")["instances"]
@@ -95,12 +94,12 @@ def _ask_mesh(facts: MeshFacts, url: str, api_key: str) -> None:
     facts.private |= dict.fromkeys(filter(None, (access["name"], *hosts)), "<address>")
     facts.model_ids = {each["model_id"] for each in get(url, api_key, "/models")["models"]}
     for node_id in filter(facts.nodes.__contains__, facts.names):
-        facts.logs[node_id] = _latest(through_agent(url, api_key, node_id))
+        facts.logs[node_id] = _whole(through_agent(url, api_key, node_id))
 
 
-def _latest(source: LogSource) -> list[LogEntry] | MeshinferError:
+def _whole(source: LogSource) -> list[LogEntry] | MeshinferError:
     try:
-        return [entry for page in pages(source, LogQuery(tail=_LOG_ENTRIES, details=True)) for entry in page.entries]
+        return [entry for page in pages(source, LogQuery(details=True)) for entry in page.entries]
     except MeshinferError as error:
         return error
 

@@ -16,10 +16,10 @@ from meshinfer.base.units import format_bytes
 from meshinfer.cli.bench.report import Report
 from meshinfer.cli.bench.tables import figures_table, heading, memory_table
 from meshinfer.cli.doctor.self_test.report import finding_lines
-from meshinfer.cli.output.log_lines import log_line
 from meshinfer.cli.output.mesh_texts import Named, round_trip, route
 from meshinfer.cli.output.terminal import printable
 from meshinfer.cli.report.collecting import MeshFacts
+from meshinfer.cli.report.excerpt import excerpt
 from meshinfer.models.catalogue import ALL_KNOWN
 from meshinfer.system.redaction import redacted, without_paths_and_ids
 
@@ -47,7 +47,7 @@ def document(facts: MeshFacts) -> str:
         "Self-test": facts.self_test.splitlines()[1:-1],
     }
     for node_id, log in facts.logs.items():
-        lines = [f"It cannot be read: {log.what}"] if isinstance(log, MeshinferError) else list(map(log_line, log))
+        lines = [f"It cannot be read: {log.what}"] if isinstance(log, MeshinferError) else excerpt(log)
         sections[f"Log of {labels.get(node_id, 'this laptop')}"] = lines
     private = _private(facts)
     blocks = (f"## {title}\n\n```text\n{_public(lines, private)}\n```\n" for title, lines in sections.items() if lines)
@@ -79,7 +79,7 @@ def _public(lines: list[str], private: dict[str, str]) -> str:
 def _laptops(facts: MeshFacts) -> Iterator[str]:
     for node_id, label in facts.labels.items():
         if (node := cast("dict[str, Any] | None", facts.nodes.get(node_id))) is None:
-            yield f"{label}: away"
+            yield from _away(label, facts.last_known.get(node_id))
             continue
         states = "".join(f", {each}" for each in ("paused", "leaving", "overloaded") if node.get(each))
         yield f"{label}: meshinfer {node['version']} on {node['platform']}{states}"
@@ -89,6 +89,17 @@ def _laptops(facts: MeshFacts) -> Iterator[str]:
         for device in node["devices"]:
             yield f"  llama.cpp on {device['name']} ({device['backend']}): {_memory(device)}"
             yield from _speeds(device, "    ")
+
+
+def _away(label: str, node: dict[str, Any] | None) -> Iterator[str]:
+    if node is None:
+        yield f"{label}: away, and not seen with this release"
+        return
+    memory, engines = format_bytes(node["memory_total_bytes"]), ", ".join(node["engines"])
+    yield f"{label}: away, last seen with meshinfer {node['version']} on {node['platform']}"
+    yield f"  {node['accelerator']}; {node['cpu_cores']} cores; {memory}; engines: {engines}"
+    for device in node["devices"]:
+        yield f"  llama.cpp on {device['name']} ({device['backend']}): {format_bytes(device['memory_total_bytes'])}"
 
 
 def _memory(owner: dict[str, Any]) -> str:

@@ -7,6 +7,7 @@ import pytest
 from meshinfer.api.admin.notices import LOST_SECONDS, News
 from meshinfer.base.ids import ModelId, NodeId, instance_id_for
 from meshinfer.extras.simulator.cards import node_card
+from meshinfer.node.logs.wording import milestone_of
 from meshinfer.topology.card import NodeCard, SeatReport
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import Placement, Seat
@@ -54,6 +55,7 @@ def test_short_silence_is_no_news(tell):
     assert lost.startswith("ben was lost.")
     assert "asleep" not in lost, "its link may yet turn out to stall"
     assert tell(card("anna"), card("ben"), now=20) == ["ben is back."]
+    assert milestone_of(lost) == "loss", "reports keep it"
 
 
 def test_model_is_told_with_its_nodes(tell):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import logging
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,10 @@ from typer.testing import CliRunner
 from meshinfer.base.node_names import note_models, note_name
 from meshinfer.cli.app import app
 from meshinfer.cli.doctor.finding import Finding
+from meshinfer.cli.report.collecting import MeshFacts
+from meshinfer.cli.report.document import document
 from meshinfer.node.logs.log_file import writing_log
+from meshinfer.wire.logs import LogEntry
 
 TOKEN = "hf_" + "t" * 30
 
@@ -49,3 +53,32 @@ def test_without_an_agent_it_has_the_checks_and_the_log_but_nothing_private(
     assert "<model 1> was deleted, and smollm2-135m was not" in report
     assert "disk  ok" in report
     assert [each for each in (*planted, "grandm", "salaries", "payroll") if each in report] == []
+
+
+def test_a_flood_is_folded_and_displaces_no_start_update_or_loss() -> None:
+    milestones = [
+        "meshinfer 0.9.0+a starts.",
+        "meshinfer 0.10.0+b starts.",
+        "meshinfer was changed from 0.9.0+a to 0.10.0+b.",
+        *["ben was lost. `meshinfer doctor` says what to check.", "ben is back."] * 6,
+        "ben was away for 7 s, because it was asleep.",
+    ]
+    flood = [f"request <id> was interrupted after {number} tokens, in {number / 7:.1f} s" for number in range(300)]
+    unlike = [f"detail {first}{second}" for first in "ghijklmnopqrs" for second in "ghijklmnopqrs"]
+    log = [LogEntry(0, 0.0, "info", text, ("ben",) * ("ben" in text)) for text in milestones]
+    log += [LogEntry(0, 0.0, "warning", "the disk is full")]
+    log += [LogEntry(0, 0.0, "detail", text) for text in (*unlike, *flood)]
+    away = {"version": "0.9.0+a", "platform": "Darwin arm64", "accelerator": "Apple M2", "cpu_cores": 8}
+    away |= {"memory_total_bytes": 16 * 2**30, "engines": ["mlx"], "devices": []}
+    facts = MeshFacts({}, names={"a" * 8: "ada", "b" * 8: "ben"}, last_known={"b" * 8: away})
+    facts.logs["a" * 8] = [replace(entry, number=number, time=1e9 + number) for number, entry in enumerate(log)]
+
+    report = document(facts)
+
+    texts = [line[20:] for line in report.splitlines() if line.startswith("2001-")]
+    assert texts[: len(milestones)] == [each.replace("ben", "laptop 2") for each in milestones]
+    assert texts[len(milestones)] == "warning: the disk is full"
+    assert texts[-2].startswith(f"{flood[0]} [and 298 more like this, until 2001-")
+    assert texts[-1] == flood[-1]
+    assert "71 older lines are left out" in report
+    assert "laptop 2: away, last seen with meshinfer 0.9.0+a on Darwin arm64\n  Apple M2; 8 cores; 16" in report
