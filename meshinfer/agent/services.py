@@ -28,6 +28,7 @@ from meshinfer.node.records.registry import ReplicatedRegistry
 from meshinfer.node.records.saved_chats import make_saved_chats_private
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.demand import Demand
+from meshinfer.placement.moves.group_delays import GroupDelays
 from meshinfer.placement.moves.restorations import Restorations
 from meshinfer.placement.moves.to_chosen import ChosenReturns
 from meshinfer.placement.moves.to_faster import SlowPlacements
@@ -41,7 +42,6 @@ from meshinfer.sessions.shared_prefill.stages import PrefillCalls
 from meshinfer.topology.placement import Placement
 from meshinfer.topology.seat_channels import node_hops
 from meshinfer.transport.owner_identity import provide_owner
-from meshinfer.wire.messages import Deletion
 from meshinfer.wire.model_records import CLIENT_KEY
 from meshinfer.wire.warning_topics import WarningTopic
 
@@ -107,12 +107,7 @@ class Services(NamedTuple):
         services = seats, planner, placer, channels, sessions, demand, cache, cache_sync, waits, registry
         pausing = Pausing(this_node, cache, detached, batches)
         checks = LayerChecks(this_node, seats.runners, cache)
-
-        def deleted(deletion: Deletion) -> None:
-            placer.loader.deleted(deletion)
-            checks.deleted(deletion)
-
-        seats.on_deletion = deleted
+        seats.on_deletion = placer.loader.deleted
         returns = ChosenReturns(this_node, planner, placer.choices)
         return cls(this_node, *services, pausing, returns, detached, batches, checks, MeshLogs(this_node))
 
@@ -218,6 +213,7 @@ class Services(NamedTuple):
                 SlowPlacements(self.this_node, self.planner),
             )
             nursery.start_soon(VoluntaryMoves(self.this_node, self.planner, *searches).run, name="voluntary moves")
+            nursery.start_soon(GroupDelays(self.this_node, self.seats.runners.heartbeats).run, name="group delays")
             nursery.start_soon(self.demand.run, name="demand")
             nursery.start_soon(self.cache.run, name="cache rules")
             nursery.start_soon(self.layer_checks.run, name="layer checks")

@@ -3,7 +3,7 @@
 | the seat | its check (`engine.layer_check`) |
 |---|---|
 | has kinds of layers never checked on its GPU | runs before the load, in the memory that the seat has reserved |
-| replaces a lost or leaving one, so that responses wait | runs after the load |
+| is another node's, and this node is its backup | runs in advance, so that a failover does not have to wait for it |
 | has only a new chunk size or KV format, or the check has lacked time or memory | runs after the load |
 
 A fault is announced on the node's card before the seat fails. So the usual repair chooses other devices, and origins end
@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -31,6 +30,7 @@ from meshinfer.machine.layer_jobs import DeviceCheck, check_device
 from meshinfer.machine.model_verdicts import ModelVerdict, ModelVerdicts
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.this_node import ThisNode
+from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.prefix_cache.privacy import CacheReport
 from meshinfer.seats.device_faults import MLX_GPU
 from meshinfer.seats.held_runner import HeldRunner
@@ -40,7 +40,6 @@ from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.layer_check import CHECK_LAYERS, LM_HEAD, CheckOrder, CheckReply, CheckRequest, DeviceReport
-from meshinfer.wire.messages import Deletion
 
 log = logging.getLogger(__name__)
 
@@ -83,8 +82,6 @@ class LayerChecks:
         self.ports = CheckPorts(ModelVerdicts(this_node.settings.home))
         self._finished: set[tuple[TriedDevice, str, CheckOrder]] = set()
         """The (device, model digest, parameters) of each GPU check that would yield nothing new if repeated."""
-        self._ready_epochs, self._deleted_epochs = Counter[InstanceId](), Counter[InstanceId]()
-        """For each instance, the last epoch in which it was ready, and the last that was deleted."""
         self._checking, self._publishing = trio.Lock(), trio.Lock()
         self._later: set[trio.CancelScope] = set()
         """The cancel scopes of the GPU checks that run in the background after a model has loaded.
@@ -99,50 +96,77 @@ class LayerChecks:
         this_node.transport.serve(CHECK_LAYERS, self._on_request)
 
     async def run(self) -> None:
-        """Keep the GPU faults on this node's card in step with the mesh's models and user commands, until cancelled."""
+        """Keep the GPU faults on this node's card current, and check the GPUs for failovers, until cancelled."""
         watch = self._this_node.mesh.changes()
         await self._publish()
-        while True:
-            ready = (each for each in self._this_node.instances() if each.state == "ready")
-            self._ready_epochs |= Counter({each.instance_id: each.epoch for each in ready})
-            # `meshinfer engine retry` and `trust` change only the files, so those are polled while there is a fault.
-            with trio.move_on_after(tick_seconds(_LOOK_SECONDS) if self._faults else math.inf):
-                await watch.changed()
-            if self._faults:
-                await self._publish()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._check_as_backup)
+            while True:
+                # `meshinfer engine retry` and `trust` change only the files, so those are polled while there is a fault.
+                with trio.move_on_after(tick_seconds(_LOOK_SECONDS) if self._faults else math.inf):
+                    await watch.changed()
+                if self._faults:
+                    await self._publish()
 
-    def deleted(self, deletion: Deletion) -> None:
-        """Record that an instance was unloaded, so that its next placement is not mistaken for a failover."""
-        self._deleted_epochs |= Counter({deletion.instance_id: deletion.epoch})
+    # --- failovers ------------------------------------------------------------------------------
+
+    async def _check_as_backup(self) -> None:
+        """Check this node's GPUs with the layers that a failover would move here, once their files are here."""
+        watch, tried = self._this_node.mesh.changes(), set[tuple[str, str, int, int]]()
+        while True:
+            own, backed_up = self._this_node.own_card(), dict[tuple[str, str, int, int], tuple[Placement, Seat]]()
+            for backup in own.backups:
+                instance, seat = self._this_node.instance(backup.instance_id), backup.seat
+                if instance and instance.state == "ready" and seat in (placement := instance.placement).seats:
+                    key = placement.model_digest, placement.engine_of(seat), seat.start, seat.end
+                    if key in tried or has_files(own, placement, seat.start, seat.end, seat.rank, seat.ranks):
+                        backed_up[key] = placement, seat
+            tried &= backed_up.keys()
+            due = next((key for key in backed_up if key not in tried), None)
+            if due is None or own.on_battery or own.takes_nothing:
+                await watch.changed()
+                continue
+            try:
+                if not await self._check_for_failover(*backed_up[due]):
+                    continue
+            except (MeshinferError, OSError) as error:
+                log.info("the GPU check for a failover of %s is left out: %s", backed_up[due][0].model_id, error)
+            tried.add(due)
+
+    async def _check_for_failover(self, placement: Placement, seat: Seat) -> bool:
+        """Check every GPU of this node with another node's seat. Returns False if a check had to give way."""
+        node, engine = self._this_node, placement.engine_of(seat)
+        gpus = (each.device_id for each in node.own_card().devices if each.device_id != CPU_DEVICE)
+        for device_id in dict.fromkeys((*gpus, MLX_GPU)) if node.settings.check_gpus else ():
+            device = self.ports.identify(engine, device_id)
+            if device and await self._is_unchecked(device, placement, seat):
+                card = (await node.model_cards.get(placement.model_id)).card
+                path = await node.seat_path(placement, placement.seats.index(seat), lambda _done, _total: None)
+                check = partial(self._check, device, self._order(placement, seat, device_id, path), placement)
+                layer_bytes = card.weight_bytes(seat.start, seat.end, node.own_card().arithmetic) // seat.layers
+                if not await self._check_if_room(check, [device_id], layer_bytes):
+                    return False
+        return True
 
     # --- loads ----------------------------------------------------------------------------------
 
-    async def _before_load(
-        self, instance_id: InstanceId, placement: Placement, seat: Seat, files: Callable[[], Awaitable[Path]]
-    ) -> None:
-        """Check the seat's GPUs on untested layers, unless a response waits. Raises EngineFault for a faulty GPU."""
+    async def _before_load(self, placement: Placement, seat: Seat, files: Callable[[], Awaitable[Path]]) -> None:
+        """Check the seat's GPUs on untested layers, also in a failover. Raises EngineFault for a faulty GPU."""
         devices = self._gpus_of(placement, seat)
-        if not (placement.embedder or placement.stands_in_for or self._is_awaited(instance_id)):
-            for device_id, device in devices.items():
-                verdict, layers = await self._verdict(device, placement), _layers_of(placement, seat)
-                if not (verdict.fault or layers <= {*verdict.tried}):
-                    order = self._order(placement, seat, device_id, await files())
-                    for scope in self._later:
-                        scope.cancel()
-                    await self._check(device, order, placement, delays_load=True)
+        for device_id, device in devices.items():
+            if not placement.embedder and await self._is_unchecked(device, placement, seat):
+                order = self._order(placement, seat, device_id, await files())
+                for scope in self._later:
+                    scope.cancel()
+                await self._check(device, order, placement, delays_load=True)
         for device in devices.values():
             if (verdict := await self._verdict(device, placement)).is_faulty:
                 await self._publish()
                 raise EngineFault(_seat_error(verdict))
 
-    def _is_awaited(self, instance_id: InstanceId) -> bool:
-        """Whether responses may be waiting for a new seat of the instance, after a node was lost or began to leave."""
-        instance = self._this_node.instance(instance_id)
-        if instance is None or instance.state != "ready":
-            reports = (seat for card in self._this_node.mesh.topology().nodes for seat in card.seats)
-            with_steps = (each.epoch for each in reports if each.instance_id == instance_id and each.step_seconds)
-            return max((self._ready_epochs[instance_id], *with_steps)) > self._deleted_epochs[instance_id]
-        return not self._this_node.staying().issuperset(instance.placement.node_ids)
+    async def _is_unchecked(self, device: TriedDevice, placement: Placement, seat: Seat) -> bool:
+        verdict = await self._verdict(device, placement)
+        return not (verdict.fault or _layers_of(placement, seat) <= {*verdict.tried})
 
     async def _after_load(self, held: HeldRunner) -> None:
         """Check the runner's GPUs on layers and sizes that have not passed yet. Cancelled when the runner ends."""
@@ -155,22 +179,26 @@ class LayerChecks:
             if verdict.is_faulty:
                 self._fail_seats(placement.model_digest, device_id, verdict)
             elif not (verdict.fault or is_covered or placement.embedder):
-                while not await self._check_if_room(held, partial(self._check, device, order, placement)):
+                check, gpus = (
+                    partial(self._check, device, order, placement),
+                    [each.device_id for each in seat.offload.gpus],
+                )
+                while not await self._check_if_room(check, gpus, held.weight_bytes // seat.layers):
                     pass
 
-    async def _check_if_room(self, held: HeldRunner, check: Callable[[], Awaitable[None]]) -> bool:
+    async def _check_if_room(self, check: Callable[[], Awaitable[None]], gpus: Sequence[str], layer_bytes: int) -> bool:
         """Run `check` after a pause that lets waiting responses resume. Returns whether the check ran to its end.
 
-        If responses may need the free memory, it runs only while the runner is idle.
+        If responses may need the free memory of the `gpus`, it runs only while this node's runners are idle.
         """
         await trio.sleep(_LOOK_SECONDS)
         own = self._this_node.own_card()
-        pools = [gpu.pool for each in held.seat.offload.gpus if (gpu := own.device(each.device_id))]
+        pools = [gpu.pool for each in gpus if (gpu := own.device(each))]
         free_bytes = min(map(own.free_bytes, pools), default=own.memory_free_bytes)
-        has_room = free_bytes >= GIB + 2 * held.weight_bytes // held.seat.layers
+        has_room = free_bytes >= GIB + 2 * layer_bytes
 
         def may_run() -> bool:
-            return has_room or not (held.heartbeat and held.heartbeat.sessions)
+            return has_room or not any(each.sessions for each in self._runners.heartbeats().values())
 
         async def watch(scope: trio.CancelScope) -> None:
             while may_run():  # noqa: ASYNC110 - a heartbeat raises no event

@@ -301,14 +301,14 @@ class SpeedProbe:
         now, before = trio.current_time(), self._throttling.factor
         node = replace(self._ports.own_card(), speeds=book.speeds(partial(self._calibrated, book)))
         for key, (heartbeat, placement, card) in stepping.items():
-            if card is None:
+            # A rank's steps include its waits for other nodes, which `placement.moves.group_delays` measures.
+            if card is None or placement.seats[key.seat_index].ranks > 1:
                 continue
             seat, rates = placement.seats[key.seat_index], node_rates(node, card)
             alone = step_seconds(
                 card, seat.start, seat.end, rates.layers, rates.head, node.arithmetic, heartbeat.cache_bytes
             )
-            # Compare with the slowest time that a healthy node could take: all sessions and runners run one after
-            # another, and tensor parallelism gains nothing.
+            # Compare with the slowest time that a healthy node could take: all sessions and runners run in turn.
             sessions = max(heartbeat.sessions, heartbeat.step_sessions)
             self._throttling.observe(alone * sessions * len(stepping), heartbeat.step_seconds, now)
         if before == 1 and self._throttling.factor > 1:

@@ -92,7 +92,7 @@ CHAT_LINGER_SECONDS = 1.0
 client follows at once.
 """
 
-_BeforeLoad = Callable[[InstanceId, Placement, Seat, Callable[[], Awaitable[Path]]], Awaitable[None]]
+_BeforeLoad = Callable[[Placement, Seat, Callable[[], Awaitable[Path]]], Awaitable[None]]
 
 
 @dataclass(eq=False, slots=True)
@@ -308,7 +308,7 @@ class SeatRunners:
         self._nursery.start_soon(_run_in, reporting, report_progress)
         try:
             seat = files.placement.seats[files.key.seat_index]
-            await self.before_load(files.key.instance_id, files.placement, seat, stored_path)
+            await self.before_load(files.placement, seat, stored_path)
         finally:
             reporting.cancel()
 

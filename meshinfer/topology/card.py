@@ -300,6 +300,17 @@ class ModelFault:
     do: Annotated[str, sized(0, 320)] = field(default="", compare=False)
 
 
+MAX_GROUP_DELAYS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class GroupDelay:
+    """How much longer than predicted each all-reduce of a tensor group took (`placement.moves.group_delays`)."""
+
+    nodes: Annotated[tuple[WireNodeId, ...], sized(2, 64)]
+    seconds: Annotated[float, finite(0)]
+
+
 Pace = Literal["prompt", "stalled", "overloaded"]
 """A node's responsiveness, judged by how late its timers fire (`mesh.standstills`). `stalled`: it was just frozen."""
 
@@ -454,6 +465,7 @@ class NodeCard:
     """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
     model_faults: Annotated[tuple[ModelFault, ...], sized(0, MAX_MODEL_FAULTS)] = ()
     pace: Pace = "prompt"
+    group_delays: Annotated[tuple[GroupDelay, ...], sized(0, MAX_GROUP_DELAYS)] = ()
 
     def avoids(self, model_digest: str, device_id: str = "") -> bool:
         """Whether the llama.cpp device `device_id` or, by default, MLX's GPU computes this model wrongly."""

@@ -12,6 +12,7 @@ from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import (
     BackupReport,
     DiskUse,
+    GroupDelay,
     HeldModel,
     HeldPart,
     MemoryClaim,
@@ -81,6 +82,8 @@ class CardChanges(TypedDict, total=False):
     device_faults: tuple[str, ...]
     # Written by `machine.layer_checks`
     model_faults: tuple[ModelFault, ...]
+    # Written by `placement.moves.group_delays`
+    group_delays: tuple[GroupDelay, ...]
     # Written by `machine.node_probes`, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
     speeds: tuple[KindSpeed, ...]
     # Written by `machine.disk_probe`

@@ -141,6 +141,7 @@ class Topology:
                     *_device_facts(card),
                     *_disk_facts(card),
                     *((each.model_digest, each.device_id) for each in card.model_faults),
+                    *card.group_delays,
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
                 )

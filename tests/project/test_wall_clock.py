@@ -57,6 +57,7 @@ MAY_READ_IT = {
     "node/records/registry.py": "measures how far other nodes' clocks are ahead",
     "agent/pausing.py": "end of a pause, which outlives the agent and counts a suspend",
     "placement/remembered_placements.py": "order of a user's placements: each is stamped later than the one that it replaces",
+    "placement/moves/group_delays.py": "age of a tensor group's measurement, which outlives the agent",
     "placement/remembered_loads.py": "order of loads and unloads: a hybrid logical clock, and measured offsets",
     "failover/waiting.py": "the time since which a node is missing, in messages",
     "system/files.py": "age of a file",

@@ -4,9 +4,9 @@ Nodes update the speeds on their cards with their runners' measurements (`machin
 instance has sessions, its elected planner predicts its speed from these cards and from recent request sizes. The
 planner moves the instance to the best alternative if two conditions hold.
 
-First, the alternative must be `LEAST_GAIN` times as fast, or `LEAST_PIPELINE_GAIN` times if the instance is a pipeline.
-Both the prediction and the runners' reported step times must show this gain. For a pipeline that mostly prefills, the
-prediction is enough.
+First, the alternative must be `LEAST_GAIN` times as fast, or `LEAST_PIPELINE_GAIN` times if the instance is a pipeline
+or a tensor group that has proved slow (`group_delays`). Both the prediction and the runners' reported step times must
+show this gain. For a pipeline that mostly prefills, the prediction is enough.
 
 Second, sessions must already have lost more time than the move would take, as in the ski-rental problem. The move's
 cost includes transferring the running sessions' KV caches, or recomputing them if that is faster or unavoidable.
@@ -34,6 +34,7 @@ from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.moves.gate import LOOK_SECONDS, MOVE_SECONDS, MoveBackoff, MoveProposal
 from meshinfer.placement.planner_service import PlannerService
+from meshinfer.planning.costs.all_reduce import group_delay_seconds
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.costs.measured import has_device_speeds, has_speeds
 from meshinfer.planning.devices.engine_choice import is_measured
@@ -101,9 +102,8 @@ def gain(instance: Instance, running: Prediction, other: Prediction) -> float:
         return running.objective_seconds / other.objective_seconds
     steps = [report.step_seconds if report else 0.0 for report in instance.reports]
     stages = math.fsum(max(steps[index] for index in stage) for stage in instance.placement.stages)
-    all_reduces = math.fsum(stage.link_seconds for stage in running.stages if not stage.assumed)
     hops = math.fsum(hop.seconds for hop in running.hops if not hop.assumed)
-    return min(running.objective_seconds / other.objective_seconds, (stages + all_reduces + hops) / other.tpot_seconds)
+    return min(running.objective_seconds / other.objective_seconds, (stages + hops) / other.tpot_seconds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +186,9 @@ class SlowPlacements:
             self._this_node.dormancy.note_activity()  # an idle mesh would measure its links too slowly
         quiet_since = now if watched.quiet_since is None else watched.quiet_since
         own = (topology.by_id[node] for node in placement.node_ids if node in topology.by_id)
-        speeds = [(card.speeds, card.devices, card.slowdown) for card in own] if instance.sessions else []
+        speeds = (
+            [(card.speeds, card.devices, card.slowdown, card.group_delays) for card in own] if instance.sessions else []
+        )
         measured = {card.node_id for card in topology.nodes if card.speeds}
         facts = measured, typical_sizes(topology, placement.model_id), speeds, better
         if facts == watched.facts and now < watched.plan_at:
@@ -256,7 +258,8 @@ class SlowPlacements:
         def fetch_seconds(plan: Plan) -> float:
             return move_seconds(placement, plan.placement, topology, card, tokens)
 
-        least_gain = LEAST_PIPELINE_GAIN if is_recut else LEAST_GAIN
+        is_delayed = any(group_delay_seconds([topology.by_id[each] for each in at.nodes]) for at in running.stages)
+        least_gain = LEAST_PIPELINE_GAIN if is_recut or is_delayed else LEAST_GAIN
 
         def follows_mesh(plan: Plan, times: float) -> bool:
             """Whether `plan` uses a new node or a faster link, and its speed-up `times` justifies the move's cost."""

@@ -36,7 +36,18 @@ def machine_of(node: NodeCard) -> Hashable:
 
 
 def sum_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
-    """Engine time of one all-reduce among these nodes. RDMA is unmeasured, so it uses the figures of MLX's ring."""
+    """Time of one all-reduce among these nodes, without the time on their links."""
+    return _expected_seconds(nodes, channel) + group_delay_seconds(nodes)
+
+
+def group_delay_seconds(nodes: Sequence[NodeCard]) -> float:
+    """The longest delay per all-reduce that a tensor group of some or all of these nodes has shown."""
+    members = {node.node_id for node in nodes}
+    return max((each.seconds for node in nodes for each in node.group_delays if members >= {*each.nodes}), default=0.0)
+
+
+def _expected_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
+    """Engine time of one all-reduce. RDMA is unmeasured, so it uses the figures of MLX's ring."""
     if channel == DIRECT:
         return max(*map(_engine_seconds, nodes), *map(_python_seconds, nodes))
     ranks = Counter(map(machine_of, nodes))

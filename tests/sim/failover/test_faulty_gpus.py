@@ -163,11 +163,13 @@ async def test_a_verdict_ends_the_responses_that_the_gpu_has_computed(autojump_c
         await home.ask()
         node, (instance,) = home.holders()[0], home.cluster.nodes[0].instances()
         home.gpu(node).is_faulty, home.gpu(node).seconds = True, 1.0
+        rules = node.services.this_node.own_card().cache_rules
         nursery.start_soon(node.services.layer_checks.self_test, instance.instance_id, node.node_id)
         with pytest.raises(GenerationFailed, match=f"GPU of {node.name} has computed a part of this response"):
             await home.ask(200)
         await home.ask()
         assert node not in home.holders()
+        assert home.holders()[0].services.this_node.own_card().cache_rules != rules
 
 
 async def test_a_seat_on_a_faulty_gpu_fails_even_if_the_card_does_not_list_the_fault(
@@ -180,24 +182,27 @@ async def test_a_seat_on_a_faulty_gpu_fails_even_if_the_card_does_not_list_the_f
             await home.ask(on_token=lambda _: pytest.fail("a token of the faulty GPU"))
 
 
-async def test_a_failover_does_not_wait_and_the_later_check_moves_the_layers_and_clears_the_cache(
-    autojump_clock: MockClock,
-):
-    async with household(4) as home:
+async def test_a_backup_is_checked_in_advance_so_that_a_failover_does_not_wait(autojump_clock: MockClock):
+    async with household(3) as home:
         await home.ask()
-        lost, kept = home.holders()
-        for node in home.cluster.nodes:
-            home.gpu(node).is_faulty = node not in {lost, kept}
-        home.cluster.kill(lost)
+        await home.cluster.until(lambda: home.checks() == 3, 60)
+        home.cluster.kill(home.holders()[0])
         await home.ask()
-        (taker,) = (node for node in home.holders() if node is not kept)
-        assert (home.checks(), faults(taker)) == (2, [])
-        (sound,) = (node for node in home.cluster.live() if node not in {kept, taker})
-        home.gpu(sound).is_faulty, rules = False, kept.services.this_node.own_card().cache_rules
-        await home.cluster.until(lambda: faults(taker) == [MODEL.digest], 2 * CHECK_SECONDS)
+        assert home.checks() == 3
+
+
+async def test_a_failover_waits_for_a_check_that_has_not_run(autojump_clock: MockClock):
+    async with household(3) as home:
         await home.ask()
-        assert {*home.holders()} == {kept, sound}
-        assert kept.services.this_node.own_card().cache_rules != rules
+        (taker,) = (node for node in home.cluster.nodes if node not in home.holders())
+        home.gpu(taker).lacks_memory = home.gpu(taker).is_faulty = True
+        await trio.sleep(60)
+        assert home.gpu(taker).checks
+        home.gpu(taker).lacks_memory = False
+        home.cluster.kill(home.holders()[0])
+        with pytest.raises(MeshinferError):
+            await home.ask(on_token=lambda _: pytest.fail("a token before the check"))
+        assert faults(taker)
 
 
 async def test_a_standby_that_fails_its_check_clears_no_cache(autojump_clock: MockClock):
@@ -218,24 +223,8 @@ async def test_a_check_that_cannot_run_is_no_verdict_and_delays_only_one_load(au
         await home.unload()
         await home.ask()
         await trio.sleep(2 * CHECK_SECONDS)
-        assert home.checks() == 2
+        assert home.checks() == 4  # each node's own seat, and the one for which it is the backup
         assert not any(map(faults, home.cluster.nodes))
-
-
-async def test_a_check_that_lacked_memory_after_a_failover_runs_before_the_next_load(autojump_clock: MockClock):
-    async with household(3) as home:
-        await home.ask()
-        (taker,) = (node for node in home.cluster.nodes if node not in home.holders())
-        home.gpu(taker).lacks_memory = home.gpu(taker).is_faulty = True
-        home.cluster.kill(home.holders()[0])
-        await home.ask()
-        await home.cluster.until(lambda: bool(home.gpu(taker).checks), 2 * CHECK_SECONDS)
-        await home.unload()
-        await trio.sleep(700)  # until the lost laptop is no longer expected back
-        home.gpu(taker).lacks_memory = False
-        with pytest.raises(NoRoom):
-            await home.ask(on_token=lambda _: pytest.fail("a token before the check"))
-        assert faults(taker)
 
 
 async def test_the_setting_switches_the_check_off(autojump_clock: MockClock):

@@ -10,6 +10,7 @@ import trio
 from meshinfer.base.units import GIB
 from meshinfer.extras.simulator.witness import run_repeatably
 from meshinfer.node.instances import Instance
+from meshinfer.placement.remembered_placements import LAST_FILE
 from meshinfer.planning.workload import Workload
 from tests.tools.timed_mesh import DENSE, HOME_WIFI, SimLan, SimLaptop, TimedMesh
 
@@ -47,6 +48,36 @@ def test_a_cable_brings_a_tensor_group_until_it_is_pulled(memory_bytes: int) -> 
             with trio.fail_after(300):
                 while instance(mesh).placement.strategy == "tensor":
                     await mesh.respond(mesh.text(8), 100)
+
+    run_repeatably(scenario, 1)
+
+
+def test_a_tensor_group_that_proves_slow_is_left_for_good() -> None:
+    """The ranks of a `TimedMesh` take as long as whole layers do, like ranks that share a memory bus."""
+
+    async def scenario() -> None:
+        mesh = TimedMesh([SimLaptop(0.1)] * 2, THUNDERBOLT, model=replace(MODEL, tensor_degrees=(2,)))
+        mesh.workload, whole = replace(mesh.workload, concurrency=1), mesh.fabric.step_seconds
+        mesh.fabric.step_seconds = lambda *step: whole(*step) * (1.5 if is_group() else 1)
+
+        def is_group() -> bool:
+            return any(each.placement.strategy == "tensor" for each in mesh.nodes[0].instances())
+
+        async with mesh.serving():
+            assert is_group()
+            with trio.fail_after(300):
+                while is_group():
+                    await mesh.respond(mesh.text(8), 50)
+            await trio.sleep(60)
+            assert not is_group()
+            for node in mesh.nodes[:]:
+                mesh.kill(node)
+                (node.home / LAST_FILE).unlink()
+            for node in mesh.nodes[:]:
+                await mesh.restart(node)
+            await trio.sleep(60)
+            await mesh.respond(mesh.text(8), 5, mesh.live()[0])
+            assert [each.placement.strategy for each in mesh.live()[0].instances()] == ["pipeline"]
 
     run_repeatably(scenario, 1)
 
