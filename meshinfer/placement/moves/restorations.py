@@ -51,6 +51,8 @@ _PAUSE_FACTOR = 50
 
 It bounds CPU use while free memory varies.
 """
+_QUEUE_SECONDS = 120.0
+"""How long an instance counts as having a queue after one was seen. It bridges the gaps between a batch's rows."""
 _MEMORY_STEPS = 64
 """Steps per doubling to which free memory is rounded, so that only a change of about 1 % triggers a new search."""
 
@@ -62,6 +64,7 @@ class _Searches:
     fruitless: tuple[Hashable, float] = None, -math.inf
     """The inputs (`_facts`) and the time of the last search, if it found no better placement."""
     next_at: float = -math.inf
+    queued_until: float = -math.inf
     found: tuple[object, float] = None, math.inf
     """The best plan's nodes, expert offload and KV precision, and since when every search has had that result."""
 
@@ -112,11 +115,13 @@ class Restorations:
         usable = steady - self._planner.failing_nodes(instance.instance_id)
         among = everyone.without(everyone.by_id.keys() - usable - {*running.node_ids})
         is_in_use = self._is_in_use(instance)
-        may_move = not is_in_use or running.has_disk_experts or instance.sessions > running.slots
-        facts = instance.epoch, is_in_use, may_move, _facts(among, card)
+        if instance.sessions > running.slots:
+            searches.queued_until = now + _QUEUE_SECONDS
+        has_queue = now < searches.queued_until
+        facts = instance.epoch, is_in_use, has_queue, _facts(among, card)
         if now < searches.next_at or (facts == searches.fruitless[0] and now < searches.fruitless[1] + _SEARCH_SECONDS):
             return None
-        if not (plan := await self._fullest(running, card, among, is_in_use=is_in_use, may_move=may_move)):
+        if not (plan := await self._fullest(running, card, among, is_in_use=is_in_use, has_queue=has_queue)):
             searches.fruitless, searches.found = (facts, now), _Searches().found
             searches.next_at = now + min(_PAUSE_FACTOR * (trio.current_time() - now), _SEARCH_SECONDS)
             return None
@@ -137,9 +142,10 @@ class Restorations:
         return MoveProposal([plan], seconds, reason, start, lambda: is_in_use or not self._is_in_use(instance))
 
     async def _fullest(
-        self, running: Placement, card: ModelCard, among: Topology, *, is_in_use: bool, may_move: bool
+        self, running: Placement, card: ModelCard, among: Topology, *, is_in_use: bool, has_queue: bool
     ) -> Plan | None:
         node, constraints = self._node, self._constraints(running)
+        may_move = constraints and (not is_in_use or running.has_disk_experts or has_queue)
         for variant in fuller_variants(running, context_limit(card), is_in_use=is_in_use):
             try:
                 drafted = await node.with_draft(card, variant.draft)
@@ -152,7 +158,7 @@ class Restorations:
             # Use direct channels, because a runner that has been in one MLX distributed group cannot join another.
             if plan := await improved([replace(variant, channel=DIRECT)]):
                 return plan
-            if may_move and constraints and (plan := await improved(await self._elsewhere(query, running, is_in_use))):
+            if may_move and (plan := await improved(await self._elsewhere(query, running, is_in_use, has_queue))):
                 return plan
         return None
 
@@ -167,13 +173,19 @@ class Restorations:
         of_nodes = {name: getattr(asked, name) for name in ("nodes", "exclude", "layers", "memory_limits")}
         return replace(like, **of_nodes, strategy=running.strategy)
 
-    async def _elsewhere(self, query: PlanQuery, running: Placement, is_in_use: bool) -> list[Placement]:
+    async def _elsewhere(
+        self, query: PlanQuery, running: Placement, is_in_use: bool, has_queue: bool
+    ) -> list[Placement]:
         """Search for placements on other seats, and omit those that are too slow or unsuitable for a move."""
         among, settling = query.topology, Settling(running, leaves_room=True)
         preview = await self._candidates.preview(
             among, query.card, query.workload, query.constraints, settling=settling
         )
         present = predict_placement(running, among, query.card, preview.recent_workload or query.workload)
+
+        def total_rate(placement: Placement) -> float:
+            full = replace(preview.recent_workload or query.workload, concurrency=placement.slots)
+            return predict_placement(placement, among, query.card, full).tokens_per_second
 
         def is_worth_it(plan: Plan) -> bool:
             new, nodes = plan.placement, {*plan.placement.node_ids}
@@ -184,6 +196,10 @@ class Restorations:
             if running.is_fixed and nodes < {*running.node_ids}:  # the model would move back to the user's nodes
                 return False
             if nodes <= {*running.node_ids} or running.pool_tokens < running.asked.context_tokens:
+                return True
+            if has_queue and total_rate(new) > total_rate(
+                running
+            ):  # a further hop delays each token, but not the queue
                 return True
             # Like a first load (`without_slow_asks`), prefer a lower KV precision to adding a slow node.
             if new.kv_format != running.kv_format:

@@ -17,6 +17,7 @@ from meshinfer.planning.capacity.reductions import in_use_seconds, reductions
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
+from meshinfer.wire.records import BATCH_PRIORITY
 from tests.sim.caches.test_kv_formats import ONLY_IN_8_BITS
 from tests.sim.caches.test_pool_growth import MODEL, answers, placement
 from tests.sim.failover.test_disk_failover import MIXTURE
@@ -108,6 +109,28 @@ def test_a_load_moves_to_a_laptop_that_starts_later_unless_a_conversation_begins
         assert lacks(node) == ({"kv_cache"} if is_asked_meanwhile else set())
 
     simulate(laptops(load_seconds=20.0), scenario, 1)
+
+
+@pytest.mark.parametrize("late_mib", [64, AMPLE_MIB], ids=["split", "whole"])
+def test_slots_return_on_another_laptop_during_a_batch(late_mib: int) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        node = await reduced(cluster)
+        await trio.sleep(in_use_seconds(ONLY_IN_8_BITS))
+
+        async def send_rows() -> None:
+            while True:
+                row = cluster.request(range(20), 30, deadline_seconds=0, workload=WANTED)
+                assert len(await cluster.ask(node, replace(row, priority=BATCH_PRIORITY))) == 30
+
+        async with trio.open_nursery() as batch:
+            for _ in range(8):
+                batch.start_soon(send_rows)
+            offer(await cluster.start("late", node.home.with_name("late")), late_mib)
+            await cluster.until(lambda: any(each.placement.slots > 1 for each in node.instances()), SOON_SECONDS)
+            await trio.sleep(30)
+            batch.cancel_scope.cancel()
+
+    simulate(laptops(), scenario, 1)
 
 
 def test_memory_that_comes_and_goes_moves_nothing() -> None:
