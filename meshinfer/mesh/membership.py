@@ -30,6 +30,10 @@ node.
 its slowest recent reply, if that is longer than the limits above, up to 6 s. Nearly all nodes answer in
 milliseconds, so the limits above apply to them.
 
+*Patience.* A node that returns soon after it was declared dead by silence was probably never gone. It may then be
+silent for twice as long, up to 20 s, and so may an overloaded node. This patience halves every two minutes. It does not
+apply to a closed connection, so a killed agent is noticed as quickly as ever.
+
 *Long links.* The limits above are those of a LAN. TCP's retransmissions and a new handshake take round trips, so each
 limit grows with a neighbour's shortest recent round trip, also up to 6 s.
 
@@ -65,6 +69,7 @@ from meshinfer.mesh.membership_events import (
     MemberState,
     OthersDoNot,
     OthersReach,
+    Overloaded,
     PingAnswered,
     PingSent,
     Probe,
@@ -164,6 +169,11 @@ class FailureTimeouts:
 
     One reply of 1.5 s or more raises the timeout to this limit. Five fast replies bring it back to 2 s.
     """
+    false_loss_seconds: float = 10.0
+    """A dead node that returns after a silence of at most this length was lost falsely. Longer ones are mostly sleep."""
+    patience_max_seconds: float = 20.0
+    """The longest silence allowed after false losses or under overload. A lid that closes then is noticed this late."""
+    patience_halves_seconds: float = 120.0
     late_seconds: float = 0.25
     """Event-loop delay that adds 1 to Lifeguard's score, which stretches timeouts. A shorter delay adds a fraction."""
     confirmations: int = 3
@@ -173,6 +183,8 @@ class FailureTimeouts:
     """
     self_doubt_max: int = 4
     """Maximum of Lifeguard's local health score (`SelfDoubt`). Each unit lengthens the failure timeouts by 50 %."""
+    starved_self_doubt: float = 2.0
+    """A stall that raises the score above this shows an overload. One stall and one suspicion reach at most this value."""
     self_doubt_fades_seconds: float = 2.0
     """Time in which Lifeguard's local health score (`SelfDoubt`) decays by one unit."""
     accuse_seconds: float = 10.0
@@ -271,6 +283,10 @@ class _Member:
     """Whether some relays of the indirect probe did not reply."""
     hung_up: bool = False
     """Whether the member last became suspect through a closed connection rather than through silence."""
+    lost_silent_since: float = -math.inf
+    """When the silence began for which the member was last declared dead."""
+    patience: tuple[float, float] = 0.0, 0.0
+    """The silence that false losses or overload have earned the member, in seconds, and when it was granted."""
     reply_seconds: deque[float] = field(default_factory=lambda: deque[float](maxlen=RTT_WINDOW))
 
     @property
@@ -374,6 +390,17 @@ class Membership:
         member = self._members.get(node)
         return member.extra_rtt_seconds if member else 0.0
 
+    def patience_seconds(self, node: NodeId, now: float) -> float:
+        """How long `node` may be silent because of false losses or overload. 0 if the usual timeouts apply."""
+        member = self._members.get(node)
+        return self._patience(member, now) if member else 0.0
+
+    def _patience(self, member: _Member, now: float) -> float:
+        seconds, granted_at = member.patience
+        # Decay in steps, so that a timer that is set for the remaining patience does not move.
+        seconds /= 2 ** min(64, (now - granted_at) // self._timing.patience_halves_seconds) if seconds else 1
+        return seconds if seconds > self._timing.dead_max_seconds else 0.0
+
     def self_doubt(self, now: float) -> float:
         """Lifeguard's local health score: 0 on a healthy node. Each unit lengthens the failure timeouts by 50 %."""
         return self._doubt.units(now)
@@ -386,6 +413,9 @@ class Membership:
         match event:
             case Late(seconds):
                 self._doubt.add(min(1.0, seconds / self._timing.late_seconds), now)
+                if self._doubt.units(now) > self._timing.starved_self_doubt:
+                    for member in (each for each in self._members.values() if each.connected):
+                        member.patience = self._timing.patience_max_seconds, now
             case SuspectedOurselves():
                 self._doubt.add(1.0, now)
             case Accused(by, suspects):
@@ -448,6 +478,8 @@ class Membership:
             case Blamed(node) if member and member.connected and member.state == "alive" and not member.blamed:
                 member.blamed = True
                 effects.append(Probe(node))
+            case Overloaded() if member:
+                member.patience = self._timing.patience_max_seconds, now
             case CardHeard(node, incarnation, leaving):
                 effects += self._handle_card(node, incarnation, leaving, now)
             case _:
@@ -511,7 +543,7 @@ class Membership:
         to_dead = (timing.dead_round_trips, timing.slow_max_seconds)
         if not member.connected:
             return member.since + limit(timing.redial_grace_seconds, *to_dead)
-        slow = timing.slow_factor * member.slowest_seconds
+        slow = max(timing.slow_factor * member.slowest_seconds, self._patience(member, now))
         if member.state == "alive":
             if member.blamed and member.unanswered >= 1:
                 return member.silent_since + max(limit(timing.suspect_after_blame_seconds, *to_suspect), slow / 2)
@@ -561,6 +593,7 @@ class Membership:
 
     def _give_up(self, node: NodeId, member: _Member, now: float) -> list[Effect]:
         """The suspect is unreachable from here: it becomes distant if others reach it, and dead otherwise."""
+        member.lost_silent_since = member.silent_since if member.connected else -math.inf
         if member.connected:
             why = self._describe_silence(member, now)
         else:
@@ -604,6 +637,9 @@ class Membership:
         else:
             member.state, member.since, member.cause = after, now, cause
         effects: list[Effect] = [StateChanged(node, before, after, cause)]
+        if before == "dead" and (silence := now - member.lost_silent_since) <= self._timing.false_loss_seconds:
+            doubled = 2 * max(silence, self._patience(member, now))
+            member.patience = min(doubled, self._timing.patience_max_seconds), now
         if after == "suspect":
             member.suspected_incarnation, member.hung_up = member.incarnation, trigger == "disconnected"
             member.others, member.reached_by, member.relays_silent, member.redial_failed = "unknown", "", False, False

@@ -71,6 +71,13 @@ class Blamed:
 
 
 @dataclass(frozen=True, slots=True)
+class Overloaded:
+    """Other programs leave `node` or this node hardly any processor time, so replies between the two are late."""
+
+    node: NodeId
+
+
+@dataclass(frozen=True, slots=True)
 class CardHeard:
     """The newest card of `node` arrived, directly or through other nodes."""
 
@@ -105,7 +112,16 @@ class TimePassed:
 
 
 EventOfNode = (
-    Connected | Disconnected | RedialFailed | PingSent | PingAnswered | OthersReach | OthersDoNot | Blamed | CardHeard
+    Connected
+    | Disconnected
+    | RedialFailed
+    | PingSent
+    | PingAnswered
+    | OthersReach
+    | OthersDoNot
+    | Blamed
+    | Overloaded
+    | CardHeard
 )
 Event = EventOfNode | Accused | SuspectedOurselves | Late | TimePassed
 

@@ -59,6 +59,7 @@ from meshinfer.mesh.membership_events import (
     Effect,
     LinkDoubted,
     MemberState,
+    Overloaded,
     PingAnswered,
     PingSent,
     Probe,
@@ -346,6 +347,7 @@ class Mesh:
         if self._membership.state(peer) is None and peer not in self._transport.peers():
             with trio.move_on_after(min(timeout_seconds, CONNECT_SECONDS)):
                 await self._connector.connect(peer)
+        timeout_seconds += self._membership.patience_seconds(peer, begun)
         left = max(0.0, begun + timeout_seconds - trio.current_time())
         return await self._transport.call(peer, method, payload, left)
 
@@ -466,8 +468,9 @@ class Mesh:
             if self._stalls:
                 self._stalls.update_warnings()
             self._warnings.check_unreached(self.topology().by_id, trio.current_time(), HOUSEKEEPING_SECONDS)
-            self._view.expire(trio.current_time())
             self._update_pace()
+            self._update_patience()
+            self._view.expire(trio.current_time())
             self._topology.input_changed()
 
     def _update_pace(self) -> None:
@@ -476,6 +479,23 @@ class Mesh:
         for peer in self._transport.peers():
             if self._has_slow_end(peer):
                 self._pinger.forget_losses(peer)
+
+    def _update_patience(self) -> None:
+        """Grant overloaded neighbours patience, and stretch the other timeouts by the failure detector's patience."""
+        longest, now = 0.0, trio.current_time()
+        for peer in [each.node for each in self._membership.members() if each.state != "left"]:
+            heard = self._view.get(peer) if peer in self._transport.peers() else None
+            if heard and "overloaded" in (self._own_card.card.pace, heard.card.pace):
+                self._driver.tell(Overloaded(peer))
+            self._pinger.be_patient(peer, seconds := self._membership.patience_seconds(peer, now))
+            longest = max(longest, seconds)
+        if longest != self._view.patience_seconds:
+            self._view.patience_seconds = longest
+            self._transport.be_patient(longest)
+
+    def patience_seconds(self) -> float:
+        """The longest silence that false losses or overload have earned any neighbour. Normally 0."""
+        return self._view.patience_seconds
 
     def _has_slow_end(self, peer: NodeId) -> bool:
         heard = self._view.get(peer)
@@ -566,6 +586,8 @@ class Mesh:
                     self._paths.suspected(node)
                 elif self._paths and new == "alive":
                     self._paths.reconsider(node)
+                if old == "dead":
+                    self._update_patience()
                 if old and new == "alive":
                     self._returned_at[node] = trio.current_time()
                 if new in ("dead", "distant", "left"):

@@ -63,7 +63,12 @@ Up to four pings can then be pending per neighbour. They count towards the limit
 LONG_DEADLINE_SECONDS = 6.0
 """Longer timeout for one pending ping per neighbour, so that very late replies still count.
 
-It equals the longest silence that the failure detector allows.
+It equals the longest silence that the failure detector allows without patience.
+"""
+PINGS_PER_PATIENCE = 5
+"""A neighbour that may be silent for long (`Membership.patience_seconds`) is pinged this often in that time.
+
+Each ping then waits for the whole time. More pings would fill the limit of concurrent calls, and load a starved node.
 """
 LOSS_WINDOW = 40
 """Number of recent pings over which the loss rate is computed. They span about 40 s."""
@@ -101,12 +106,14 @@ class PingSchedule:
     """Whether a ping with the long timeout (`LONG_DEADLINE_SECONDS`) is pending. A neighbour has at most one."""
     slowdown: float = 1.0
     """Factor by which a dormant (idle) node lengthens ping intervals. It does not apply after an unanswered ping."""
+    patience_seconds: float = 0.0
 
     def due(self) -> float:
+        earliest = self.sent + self.patience_seconds / PINGS_PER_PATIENCE
         if self.unanswered:
-            return self.sent + SILENCE_SECONDS
+            return max(earliest, self.sent + SILENCE_SECONDS)
         turn = self.heard + self.slowdown * (SILENCE_SECONDS - (TURN_SECONDS if self.is_ours else 0))
-        return min(turn, self.sent + self.slowdown * PING_AT_LEAST_SECONDS)
+        return max(earliest, min(turn, self.sent + self.slowdown * PING_AT_LEAST_SECONDS))
 
     def joins(self, now: float) -> bool:
         """Whether to ping this neighbour at `now`, possibly slightly early so as to batch it with other pings.
@@ -235,6 +242,11 @@ class Pinger:
         if peer in self._turns and self._nursery is not None:
             self._nursery.start_soon(self._ping, peer, b"now")
 
+    def be_patient(self, peer: NodeId, seconds: float) -> None:
+        """Ping `peer` rarely, and wait up to `seconds` for each reply. 0 restores the usual schedule."""
+        if turns := self._turns.get(peer):
+            turns.patience_seconds = seconds
+
     def stop(self, peer: NodeId) -> None:
         """Stop pinging `peer`, whose connection is gone, and ignore its pending pings."""
         self._turns.pop(peer, None)
@@ -269,7 +281,7 @@ class Pinger:
         self._sent += 1
         self._on_event(PingSent(peer))
         is_long, turns.has_long_ping = not turns.has_long_ping, True
-        timeout_seconds = LONG_DEADLINE_SECONDS if is_long else PING_DEADLINE_SECONDS
+        timeout_seconds = max(LONG_DEADLINE_SECONDS if is_long else PING_DEADLINE_SECONDS, turns.patience_seconds)
         try:
             answer = await self._transport.call(peer, PING, payload, timeout_seconds)
         except MeshinferError:

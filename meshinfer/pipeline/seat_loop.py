@@ -62,6 +62,7 @@ from meshinfer.wire.records import (
     UseGrammar,
 )
 from meshinfer.wire.runner_control import (
+    BePatient,
     ChannelLost,
     ClearCache,
     GiveWay,
@@ -170,6 +171,7 @@ class SeatLoop:
         self._prefills = PrefillWorker(load, stage, progress, watch)
         self._neighbours = Neighbours(load, mailbox)
         self._steps = SeatSteps(load, stage, self._neighbours, progress, self._last_stage, watch)
+        self._patience_seconds = 0.0
         self._scheduler = self._steps.scheduler = self._new_scheduler() if own == 0 else None
         stage.set_exchange(None)  # drop the all-reduce exchange of an earlier epoch
         self._origin_channels: dict[str, Channel] = {}
@@ -239,6 +241,7 @@ class SeatLoop:
 
     def _take_turn(self, scheduler: Scheduler) -> None:
         collect = partial(self._steps.collect, may_run_ahead=self._is_alone)
+        scheduler.patience_seconds = self._patience_seconds
         take_turn(scheduler, self._stage, self._run_step, collect, self._wait, self._now)
 
     def _write_while_idle(self) -> float:
@@ -300,6 +303,8 @@ class SeatLoop:
             case StopRunner():
                 self._prefills.close()
                 raise SeatStopped
+            case BePatient(seconds):
+                self._patience_seconds = seconds
             case GiveWay():
                 pass  # `GiveWay` throttles only embedding models, so a language model ignores it
 

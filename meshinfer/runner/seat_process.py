@@ -33,6 +33,7 @@ from meshinfer.system.processes import SOCKET_ARGUMENT, module_command
 from meshinfer.topology.placement import LLAMA_ENGINE, Seat
 from meshinfer.wire.runner_control import (
     AgentMessage,
+    BePatient,
     ClearCache,
     ConnectionTaken,
     DialChannel,
@@ -141,7 +142,7 @@ class _AgentMessages:
                     self._channels.dial(message)
                 case Rebind():
                     self._channels.rebind(message)
-                case OriginGone() | ClearCache() | GiveWay():
+                case OriginGone() | ClearCache() | GiveWay() | BePatient():
                     self._mailbox.put(message)
                 case TakeConnection():
                     if connection := self._agent.take_connection():

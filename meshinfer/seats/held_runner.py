@@ -81,6 +81,8 @@ class HeldRunner:
     """The format of the runner's KV cache blocks, known once it has loaded its layers. Empty if it stores no blocks."""
     gives_way: bool = False
     """Whether this embedding runner currently yields to chat requests, as set by the last `GiveWay` message."""
+    patience_seconds: float = 0.0
+    """The value of the last `BePatient` message."""
     slept_seconds: float = 0.0
     """The machine's total time in suspend when the runner started."""
     is_settled: bool = False

@@ -60,6 +60,8 @@ class SeatLedger:
         self._wait_seconds = wait_seconds
         self._usable = {MAIN_POOL: usable_bytes}
         self._lease_seconds = lease_seconds
+        self.patience_seconds = 0.0
+        """The mesh's patience with slow nodes. Deadlines wait twice as long, for a lease and its commit may both be late."""
         self._load_stall_seconds = load_stall_seconds + compile_seconds
         self._compile_seconds, self._first_use_seconds = compile_seconds, first_use_seconds
         self._seats: dict[SeatKey, HeldSeat] = {}
@@ -373,14 +375,18 @@ class SeatLedger:
         """End leases and seats whose deadline has passed."""
         effects: list[SeatEffect] = []
         for seat in list(self._seats.values()):
-            passed = (verdict for at, verdict in seat.deadlines(self._load_stall_seconds) if now >= at)
+            passed = (verdict for at, verdict in self._deadlines(seat) if now >= at)
             effects += self._enforce(seat, next(passed, None), now)
         return effects
 
     def next_wakeup(self) -> float | None:
         """When `tick` must be called next; None if no deadline is pending."""
-        due = (at for seat in self._seats.values() for at, _ in seat.deadlines(self._load_stall_seconds))
+        due = (at for seat in self._seats.values() for at, _ in self._deadlines(seat))
         return min(due, default=None)
+
+    def _deadlines(self, seat: HeldSeat) -> list[tuple[float, SeatVerdict]]:
+        extra_seconds = 0.0 if seat.state == "failed" else 2 * self.patience_seconds
+        return [(at + extra_seconds, verdict) for at, verdict in seat.deadlines(self._load_stall_seconds)]
 
     # --- queries --------------------------------------------------------------------------------
 

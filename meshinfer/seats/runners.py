@@ -49,6 +49,7 @@ from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     ILLEGAL_INSTRUCTION_REASON,
     AgentMessage,
+    BePatient,
     ChannelLost,
     ClearCache,
     FilesStored,
@@ -570,6 +571,7 @@ class SeatRunners:
                     if held := self._held.get(key):
                         await self._heard(held, lost)  # handled as if its runner had reported it
                 reached = self._this_node.mesh.topology().by_id.keys() - out_of_reach
+                self._ledger.patience_seconds = patience_seconds = self._this_node.mesh.patience_seconds()
                 for held in list(self._held.values()):
                     for certificate_der in held.origins.vanished(reached, now):
                         # Send in the background: a frozen runner's full socket would block this loop, which has to
@@ -579,6 +581,9 @@ class SeatRunners:
                     if held.placement.embedder and not held.loads and held.gives_way != has_chat:
                         held.gives_way = has_chat
                         notifying.start_soon(_send_to_runner, held.runner, GiveWay(has_chat))
+                    if not (held.placement.embedder or held.loads) and held.patience_seconds != patience_seconds:
+                        held.patience_seconds = patience_seconds
+                        notifying.start_soon(_send_to_runner, held.runner, BePatient(patience_seconds))
 
     async def _end_sessions_of(self, held: HeldRunner, certificate_der: bytes) -> None:
         log.info("seat %s: ending the sessions of an origin that has vanished", held.key)

@@ -115,6 +115,9 @@ class Transport(Protocol):
         """Connect to `host:port`. Raises PeerLost if `expected` is given and another node answers."""
         ...
 
+    def be_patient(self, seconds: float) -> None:
+        """Add `seconds` to the time limits for handshakes and for silent connections, because a peer is overloaded."""
+
     async def disconnect(self, peer: NodeId) -> None:
         """Close all connections to `peer`. Either side may dial again."""
         ...

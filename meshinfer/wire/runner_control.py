@@ -163,6 +163,13 @@ class GiveWay:
 
 
 @dataclass(frozen=True, slots=True)
+class BePatient:
+    """Tells a runner how much longer to wait for a step's reply, because nodes are overloaded or were lost falsely."""
+
+    seconds: Annotated[float, finite(0)]
+
+
+@dataclass(frozen=True, slots=True)
 class SlowHeartbeats:
     """Tells a runner to send heartbeats rarely because the whole mesh is idle, or to return to the normal rate."""
 
@@ -197,6 +204,7 @@ AgentMessage = (
     | ClearCache
     | GiveWay
     | SlowHeartbeats
+    | BePatient
 )
 
 # --- runner → agent -----------------------------------------------------------------------------
@@ -394,6 +402,7 @@ AGENT_MESSAGES = Registry(
     ClearCache,
     GiveWay,
     SlowHeartbeats,
+    BePatient,
 )
 RUNNER_MESSAGES = Registry(
     Listening, Loading, Loaded, Linked, Heartbeat, ChannelLost, LinkSample, RunnerFailed, ConnectionTaken

@@ -29,6 +29,7 @@ from meshinfer.mesh.membership_events import (
     MemberState,
     OthersDoNot,
     OthersReach,
+    Overloaded,
     PingAnswered,
     PingSent,
     Probe,
@@ -144,6 +145,39 @@ def test_a_silent_node_is_suspect_within_one_second_and_dead_within_three() -> N
     assert machine.state(A) == "dead"
     assert list(machine.dead()) == [A]
     assert not machine.doubtful()
+
+
+def _seconds_until_lost_and_back(machine: Membership, since: float) -> float:
+    """Let `A` be silent from `since` until it is dead, and then answer."""
+    for halves in range(100):
+        silence(machine, since + halves / 2, since + halves / 2)
+        if machine.state(A) == "dead":
+            machine.handle(PingAnswered(A), since + halves / 2)
+            return halves / 2
+    raise AssertionError("it never died")
+
+
+def test_false_losses_earn_a_bounded_patience_that_decays() -> None:
+    machine = connected()
+    assert [_seconds_until_lost_and_back(machine, 30.0 * turn) for turn in range(4)] == [1.5, 3, 6, 12]
+    assert _seconds_until_lost_and_back(machine, 1000.0) == 1.5
+    machine.handle(Overloaded(A), 2000.0)
+    assert _seconds_until_lost_and_back(machine, 2000.0) == TIMING.patience_max_seconds
+
+
+def test_a_long_absence_earns_no_patience() -> None:
+    machine = connected()
+    silence(machine, 0.0, 30.0)
+    machine.handle(PingAnswered(A), 30.0)
+    assert (machine.state(A), machine.patience_seconds(A, 30.0)) == ("alive", 0)
+
+
+def test_patience_does_not_delay_noticing_a_killed_agent() -> None:
+    machine = connected()
+    machine.handle(Overloaded(A), 1.0)
+    machine.handle(Disconnected(A), 1.0)
+    run_until(machine, 1.0 + TIMING.redial_grace_seconds)
+    assert machine.state(A) == "dead"
 
 
 def test_a_late_answer_clears_the_suspicion() -> None:

@@ -63,6 +63,7 @@ from meshinfer.wire.records import (
 )
 from meshinfer.wire.runner_control import (
     AgentMessage,
+    BePatient,
     ClearCache,
     DialChannel,
     ExpectChannel,
@@ -354,7 +355,7 @@ class FakeRunner:
         match message:
             case ExpectChannel(token=token):
                 self.expected.add(token)
-            case OriginGone() | ClearCache() | GiveWay():
+            case OriginGone() | ClearCache() | GiveWay() | BePatient():
                 self._mailbox.put(message)
             case SlowHeartbeats():
                 self._has_slow_heartbeats = message.is_on

@@ -426,6 +426,9 @@ class SimTransport:
         self.network.connect(self, acceptor, host)
         return acceptor.node_id
 
+    def be_patient(self, seconds: float) -> None:
+        del seconds  # simulated handshakes take no processor time
+
     async def disconnect(self, peer: NodeId) -> None:
         self.network.disconnect(self._node_id, peer)
         await trio.lowlevel.checkpoint()

@@ -23,7 +23,7 @@ from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.grammars import GrammarPrepared
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.messages import ChannelRole
-from meshinfer.wire.runner_control import ClearCache, GiveWay, OriginGone, Rebind, StopRunner
+from meshinfer.wire.runner_control import BePatient, ClearCache, GiveWay, OriginGone, Rebind, StopRunner
 
 SEATS_LANE_FRAMES = 4
 """Capacity of the queue for frames from other seats. Raising it takes memory, as prefill activations are large.
@@ -62,7 +62,7 @@ class Broken:
     """Whether the failure is a connection attempt that got no response at all."""
 
 
-Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | GiveWay | StopRunner | GrammarPrepared
+Mail = Opened | Arrived | Broken | Rebind | OriginGone | ClearCache | GiveWay | BePatient | StopRunner | GrammarPrepared
 
 
 class Mailbox:
@@ -113,7 +113,7 @@ class Mailbox:
 
 def _is_for_origins_lane(mail: Mail) -> bool:
     match mail:
-        case Opened() | Rebind() | OriginGone() | ClearCache() | GiveWay() | StopRunner():
+        case Opened() | Rebind() | OriginGone() | ClearCache() | GiveWay() | BePatient() | StopRunner():
             return False
         case GrammarPrepared():
             return True

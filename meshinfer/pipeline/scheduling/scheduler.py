@@ -114,6 +114,8 @@ class Scheduler:
         # To estimate the paging time after idling, assume a KV cache as large as the weights. Even a full KV pool is
         # seldom larger.
         cold_seconds = paging_seconds(weight_bytes, cache_bytes=weight_bytes)
+        self.patience_seconds = 0.0
+        """Added to each step's timeout (`BePatient`)."""
         self._pending = PendingSteps(
             self._stages, later_layers, self._in_flight.compile_seconds, cold_seconds, self._in_flight.first_use_seconds
         )
@@ -365,7 +367,7 @@ class Scheduler:
             return PrefillDraft(*only)
         _, since, allowed = self._pending.oldest_due()
         now = self._now()
-        return AwaitMessage(max(since + allowed - now, LEAST_WAIT_SECONDS), now)
+        return AwaitMessage(max(since + allowed + self.patience_seconds - now, LEAST_WAIT_SECONDS), now)
 
     def may_run_ahead(self, control: StepControl) -> bool:
         """Whether the next step will be the plain decode step after `control`, which is the only one in flight.
@@ -498,6 +500,7 @@ class Scheduler:
             self._pending.wait_again(now)
             return
         step, _, allowed = self._pending.oldest_due()
+        allowed += self.patience_seconds
         raise PipelineBroken("samples", self._stages - 1, f"step {step} was not answered within {allowed:.1f} s")
 
     def answered(self, step: int, answer: StepAnswer) -> None:

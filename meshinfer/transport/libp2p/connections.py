@@ -260,6 +260,8 @@ class Connections:
         """Inbound connections that have not proved their membership yet, oldest first, with their remote host."""
         self._names = HostNames()
         self.strangers_refused = 0
+        self.patience_seconds = 0.0
+        """Added to the time limits of handshakes and pings (`Transport.be_patient`)."""
 
     def is_member(self, muxed_conn: object) -> bool:
         return muxed_conn in self._links
@@ -284,7 +286,7 @@ class Connections:
         muxed_conn: IMuxedConn | None = None
         with self._pending_slot(tcp.host):
             try:
-                with trio.fail_after(UPGRADE_SECONDS):
+                with trio.fail_after(UPGRADE_SECONDS + self.patience_seconds):
                     is_done, tcp.relay = await self._shared_port.answer_greetings(stream)
                     if not is_done:
                         self._shared_port.packet_limits.apply(stream.socket, tcp.host)
@@ -319,6 +321,7 @@ class Connections:
             stream = await _open_tcp(addresses, port, self._shared_port.packet_limits)
             if limit is not None:
                 limit.deadline += min(UPGRADE_SECONDS, UPGRADE_ROUND_TRIPS * (trio.current_time() - begun))
+                limit.deadline += self.patience_seconds
         except OSError as error:
             raise PeerLost(
                 f"nobody answers at {host}:{port}: {error}",
@@ -375,7 +378,7 @@ class Connections:
                     break  # A direct connection has replaced this relayed one, whose calls have had time to finish.
                 if link.tcp.bytes_read > bytes_before or conn.is_closed:
                     continue
-                await ping_connection(conn, ping_timeout=self._ping_timeout_seconds)
+                await ping_connection(conn, ping_timeout=self._ping_timeout_seconds + self.patience_seconds)
                 if link.tcp.bytes_read == bytes_before and not conn.is_closed:
                     log.info("node %s does not answer: connection closed", link.peer)
                     break
@@ -409,7 +412,7 @@ class Connections:
 
     async def _upgrade(self, tcp: CountedTcp, *, is_initiator: bool, expected: ID | None) -> IMuxedConn:
         tcp.packet_bytes = self._shared_port.packet_limits.of(tcp.host)
-        with trio.fail_after(UPGRADE_SECONDS):
+        with trio.fail_after(UPGRADE_SECONDS + self.patience_seconds):
             raw_conn = RawConnection(tcp, is_initiator)
             secure = await self._admission.upgrade_security(raw_conn, is_initiator, expected)
             tcp.trust()

@@ -344,6 +344,9 @@ class Libp2pTransport:
         )
         self._running_nursery().start_soon(self._connections.watch, link)
 
+    def be_patient(self, seconds: float) -> None:
+        self._connections.patience_seconds = seconds
+
     async def disconnect(self, peer: NodeId) -> None:
         for link in self._connections.of(peer_id_of(peer)):
             await self._connections.close(link)
@@ -468,17 +471,16 @@ class Libp2pTransport:
         """Open the call stream to `peer` and run it until it ends."""
         stream: INetStream | None = None
         try:
-            with trio.move_on_after(OPEN_STREAM_SECONDS):
+            seconds = OPEN_STREAM_SECONDS + round(self._connections.patience_seconds)
+            with trio.move_on_after(seconds):
                 stream = await opening.link.swarm_conn.new_stream()
-                await self._host.multiselect_client.select_one_of(
-                    [CALLS], MultiselectCommunicator(stream), OPEN_STREAM_SECONDS
-                )
+                await self._host.multiselect_client.select_one_of([CALLS], MultiselectCommunicator(stream), seconds)
                 stream.set_protocol(CALLS)
                 acknowledge_seldom(stream)
                 opening.line = CallLine(peer, stream)
             if opening.line is None:
                 # The timeout cancelled a write, so the peer cannot decrypt anything that follows on this connection.
-                opening.error = PeerLost(f"{peer} did not respond in {OPEN_STREAM_SECONDS} s", do=CHECK_PEER)
+                opening.error = PeerLost(f"{peer} did not respond in {seconds} s", do=CHECK_PEER)
                 await self._connections.close(opening.link)
             else:
                 opening.done.set()
