@@ -67,7 +67,7 @@ FEATURES = {
 }
 """The tests of each feature, below `tests/`. The tests of tool calls loop over all templates."""
 
-ON_MLX_ALONE = (
+ON_DEFAULT_ALONE = (
     "engine/mlx/vlm/test_every_type.py::test_logits_are_those_of_mlx_vlm[{mlx}]",
     "engine/mlx/vlm/test_every_type.py::test_a_mac_gets_the_same_logits_and_cuts[{mlx}]",
     "engine/mlx/vlm/test_every_type.py::test_a_split_conversion_serves_several_sessions[{mlx}]",
@@ -85,7 +85,7 @@ def main(name: str = "", *options: str) -> int | str:
         return f"Tool calls have no test, because llama.cpp has no template {family.template}. Name one with the same format."
     tests = [test for each in FEATURES.values() for test in each]
     if not family.gguf:
-        tests = [*ON_MLX_ALONE, *(test for test in tests if not any(part in test for part in _NEED_LLAMA))]
+        tests = [*ON_DEFAULT_ALONE, *(test for test in tests if not any(part in test for part in _NEED_LLAMA))]
     cases = [f"tests/{test.format(**family._asdict())}" for test in tests]
     return subprocess.call(
         [sys.executable, "-m", "pytest", "-vv", "-m", "", "--strict-skips", *cases, *options], cwd=ROOT

@@ -166,7 +166,7 @@ class AgentNetwork:
         card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
         main_node_id = setup.further.main_node_id if setup.further else ""
         self.own_card = OwnCard(
-            replace(card, main_node_id=main_node_id, mlx_channels=setup.mlx_channels), settings.home
+            replace(card, main_node_id=main_node_id, engine_channels=setup.mlx_channels), settings.home
         )
         probes, self.pieces = ProbeListener(settings.channel_host), PieceProcess(settings.channel_host)
         for listener in (probes, self.pieces):

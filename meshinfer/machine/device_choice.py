@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, RAM_POOL, Device
+from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice
 from meshinfer.wire.found_devices import FoundDevice
 
 _SOFTWARE = re.compile(r"llvmpipe|lavapipe|swiftshader|basic render", re.IGNORECASE)
@@ -55,13 +55,15 @@ class DeviceRules:
     uses_software: bool = False
 
 
-def choose_devices(found: Sequence[FoundDevice], rules: DeviceRules) -> tuple[Device, ...]:
+def choose_devices(found: Sequence[FoundDevice], rules: DeviceRules) -> tuple[EngineDevice, ...]:
     """Return the devices for the node's card, the CPU first. A discrete GPU's own memory pool is named by its id."""
-    devices: list[Device] = []
+    devices: list[EngineDevice] = []
     for each in (*(device for device in found if device.is_cpu), *_distinct_gpus(with_reserved_memory(found))):
         pool = _pool(each, rules)
         if pool is not None and (pool == MAIN_POOL or not rules.is_further):
-            devices.append(Device(each.device_id, each.name, each.backend, each.total_bytes, _shares_ram(each), pool))
+            devices.append(
+                EngineDevice(each.device_id, each.name, each.backend, each.total_bytes, _shares_ram(each), pool)
+            )
     return tuple(devices[:MAX_DEVICES])
 
 

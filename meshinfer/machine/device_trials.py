@@ -26,7 +26,7 @@ from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.system.hardware.gpu_drivers import driver_versions
-from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class TriedDevice:
     build: str = ""
 
     @classmethod
-    def of_llama(cls, device: Device, build: str) -> TriedDevice:
+    def of_llama(cls, device: EngineDevice, build: str) -> TriedDevice:
         return cls(LLAMA_ENGINE, device.device_id, device.name, device.backend, digest_hex(build.encode()))
 
 

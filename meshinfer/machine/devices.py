@@ -40,7 +40,7 @@ from meshinfer.system.native.gpu_backends import VULKAN_VARIABLE
 from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.card_changes import CardChanges, CardUpdate
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, Device, MemoryPool
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice, MemoryPool
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
@@ -130,7 +130,7 @@ class DevicePorts:
     card: Callable[[], NodeCard]
     announce: CardUpdate
     rules: Callable[[], DeviceRules]
-    measure: Callable[[Device, str], Awaitable[None]]
+    measure: Callable[[EngineDevice, str], Awaitable[None]]
     """Measures a device with the given llama.cpp build and publishes its speeds on the card, until cancelled."""
     ask: Callable[[bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices
     build: Callable[[], str] = installed_llama_build
@@ -147,7 +147,7 @@ class NodeDevices:
     def __init__(self, settings: Settings, ports: DevicePorts) -> None:
         self._settings, self._ports = settings, ports
         self._build = ""
-        self._chosen: tuple[Device, ...] = ()
+        self._chosen: tuple[EngineDevice, ...] = ()
         """The llama.cpp devices that this node would offer to planners if all of them passed their self-tests."""
         self._working: dict[str, trio.CancelScope] = {}
         """For each working device, the cancel scope of the task that offers it and measures its speed."""
@@ -220,7 +220,7 @@ class NodeDevices:
     def _are_all_tried(self) -> bool:
         return all(each.device_id in {*self._working, *self._warnings} for each in self._chosen)
 
-    async def _offer(self, device: Device) -> None:
+    async def _offer(self, device: EngineDevice) -> None:
         """Wait until a device passes its self-test, then publish it and measure its speed. A ban restarts this."""
         while True:
             if self._ports.trials:
@@ -233,7 +233,7 @@ class NodeDevices:
                 await self._ports.measure(device, self._build)
                 await trio.sleep_forever()
 
-    async def _wait_until_working(self, device: Device, trials: DeviceTrials) -> None:
+    async def _wait_until_working(self, device: EngineDevice, trials: DeviceTrials) -> None:
         tried = TriedDevice.of_llama(device, self._build)
         while True:
             verdict = await trio.to_thread.run_sync(partial(trials.verdict, tried))
@@ -309,7 +309,7 @@ class NodeDevices:
         if any(device.pool == RAM_POOL for device in self._chosen):
             self._note(RAM_POOL, *await trio.to_thread.run_sync(self._ports.ram))
 
-    def _devices(self) -> list[Device]:
+    def _devices(self) -> list[EngineDevice]:
         return [each for each in self._chosen if each.device_id in self._working and CPU_DEVICE not in self._warnings]
 
     def _pools(self) -> set[str]:

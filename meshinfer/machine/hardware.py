@@ -36,13 +36,13 @@ from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.node.this_node import ThisNode
-from meshinfer.seats.device_faults import MLX_GPU, DeviceBlame, RunnerFault, uses_device
+from meshinfer.seats.device_faults import MAIN_GPU, DeviceBlame, RunnerFault, uses_device
 from meshinfer.seats.service import SeatService
 from meshinfer.system.async_processes import run_job
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.system.native import llama_kernels
-from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
 from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.runner_control import NAN_REASON
 
@@ -149,7 +149,7 @@ class NodeHardware:
         settings = replace(self._settings, gpus=(self._gpu.uuid,)) if self._gpu else self._settings
         return device_rules(settings, is_further=self._further is not None)
 
-    async def _measure(self, device: Device, build: str) -> None:
+    async def _measure(self, device: EngineDevice, build: str) -> None:
         ports, on_crash = self._ports, partial(self._give_up, device.device_id)
         if device.is_cpu:
             await _build_llama_kernels()
@@ -162,7 +162,7 @@ class NodeHardware:
             self._give_up(guilty, f"{fault.what} (with {model_id})")
         for device_id in innocent:
             log.warning("%s also fails on the CPU, so the GPU is used again", model_id)
-            if device := self._failed_gpu if device_id == MLX_GPU else self.devices.tried(device_id):
+            if device := self._failed_gpu if device_id == MAIN_GPU else self.devices.tried(device_id):
                 with suppress(OSError):
                     self._trials.forget(device)
         if is_interruption(fault.what):
@@ -186,7 +186,7 @@ class NodeHardware:
             log.warning("the prefix cache of %s may contain NaN, and cannot be cleared: %s", model_id, error)
 
     def _give_up(self, device_id: str, why: str) -> None:
-        if device_id != MLX_GPU:
+        if device_id != MAIN_GPU:
             self.devices.give_up(device_id, why)
         else:
             verdict = self._trials.ban(mlx_device(self._gpu), why)
@@ -212,7 +212,7 @@ class NodeHardware:
             await sleep_to_tick(LOOK_SECONDS)
         self._failed_gpu = None
         self._move_mlx(self._first_device, self._first_machine)
-        self._runners.fail_seats(partial(uses_device, MLX_GPU), "its node returns to its GPU")
+        self._runners.fail_seats(partial(uses_device, MAIN_GPU), "its node returns to its GPU")
 
     def _move_mlx(self, device: str, machine: MachineFacts) -> None:
         os.environ[nvidia.DEVICE_VARIABLE] = device

@@ -32,7 +32,7 @@ from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.prefix_cache.privacy import CacheReport
-from meshinfer.seats.device_faults import MLX_GPU
+from meshinfer.seats.device_faults import MAIN_GPU
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.runners import SeatRunners
 from meshinfer.topology.card import MAX_MODEL_FAULTS, ModelFault
@@ -227,7 +227,7 @@ class LayerChecks:
     def _devices_of(self, placement: Placement, seat: Seat) -> dict[str, TriedDevice]:
         """The seat's GPUs by id, or its CPU if it has none."""
         engine = placement.engine_of(seat)
-        ids = [gpu.device_id for gpu in seat.offload.gpus] or [MLX_GPU, CPU_DEVICE]
+        ids = [gpu.device_id for gpu in seat.offload.gpus] or [MAIN_GPU, CPU_DEVICE]
         return {device_id: device for device_id in ids if (device := self.ports.identify(engine, device_id))}
 
     def _order(self, placement: Placement, seat: Seat, device_id: str, path: Path) -> CheckOrder:
@@ -325,7 +325,7 @@ class LayerChecks:
                 ModelFault(each.model_digest, device_id, each.warning.what[:640], each.warning.do[:320]): each
                 for each in self._faults
                 if each.model_digest in held
-                for device_id in [each.device.device_id if each.device.engine == LLAMA_ENGINE else MLX_GPU]
+                for device_id in [each.device.device_id if each.device.engine == LLAMA_ENGINE else MAIN_GPU]
                 if self.ports.identify(each.device.engine, device_id) == each.device
             }
             faults = [*current][:MAX_MODEL_FAULTS]

@@ -28,7 +28,7 @@ from meshinfer.system.host import has_unified_memory
 from meshinfer.system.native import llama_kernels
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import KindSpeed, NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, EngineDevice
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Offload, Placement
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
@@ -104,7 +104,7 @@ def device_probe(
     seats: SeatService,
     store: ModelStore,
     parts: PartStore | None,
-    device: Device,
+    device: EngineDevice,
     build: str,
     on_crash: Callable[[str], None] = lambda _why: None,
 ) -> SpeedProbe:

@@ -30,7 +30,7 @@ from meshinfer.models.ollama_names import LATEST, models_named, ollama_id
 from meshinfer.models.sources.hub_address import repository_of
 from meshinfer.models.sources.quantisations import split_tag, typed_name, usual_tags, with_tag
 from meshinfer.models.store import ModelStore
-from meshinfer.planning.devices.engines import BOTH, LLAMA_ALONE, MLX_ALONE
+from meshinfer.planning.devices.engines import BOTH, DEFAULT_ALONE, LLAMA_ALONE
 from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM, USUAL_BITS, ModelForm
 from meshinfer.planning.model_card import ModelCard
 
@@ -93,7 +93,7 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
             MLX_FORM,
             ModelId(row["model_id"]),
             row["size_bytes"],
-            MLX_ALONE,
+            DEFAULT_ALONE,
             row.get("extra", ""),
             active,
             is_mxfp4="MXFP4" in row["model_id"],
@@ -107,7 +107,7 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
             "" if runs_on_mlx else LLAMA,
             active,
             splits=gguf.get("splits", VERDICTS[gguf["architecture"]] == "splits"),
-            grows_on_mlx=not gguf["name"].endswith(":MXFP4"),
+            grows_if_converted=not gguf["name"].endswith(":MXFP4"),
             is_mxfp4=":MXFP4" in gguf["name"],
         ),
     )
@@ -121,7 +121,7 @@ FORMS: Mapping[str, tuple[ModelForm, ModelForm]] = {row["alias"]: _forms_in(row)
 def _choices_in(row: Mapping[str, Any]) -> tuple[ModelForm, ...]:
     if "gguf" not in row and "extra" in row:
         model_id, active = ModelId(row["model_id"]), row.get("active_weights", 0)
-        return (_described(ModelForm(MLX_FORM, model_id, row["size_bytes"], MLX_ALONE, row["extra"], active)),)
+        return (_described(ModelForm(MLX_FORM, model_id, row["size_bytes"], DEFAULT_ALONE, row["extra"], active)),)
     if "gguf" not in row:
         return (_described(ModelForm(GGUF_FORM, ModelId(row["model_id"]), row["size_bytes"], LLAMA_ALONE, LLAMA)),)
     mlx, gguf = FORMS[row["alias"]]

@@ -43,7 +43,7 @@ from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.all_reduce import can_add_up
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.devices.engine_choice import with_advice
-from meshinfer.planning.devices.engines import MLX_ALONE, engines_of, engines_on, free_for, has_faults
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, engines_of, engines_on, free_for, has_faults
 from meshinfer.planning.embedders import plan_embedder
 from meshinfer.planning.files.disk_limits import has_full_disk, has_small_disk, lacking_space, with_unlimited_disks
 from meshinfer.planning.files.stored_layers import holds, missing_layers
@@ -244,13 +244,13 @@ def _with_groups(problem: Problem) -> list[Plan]:
     A pipeline over MLX's ring is added only if the user requests the ring, because it is no faster than a direct
     pipeline.
     """
-    if problem.engines != MLX_ALONE:
+    if problem.engines != DEFAULT_ALONE:
         return []
     constraints = problem.constraints
     if constraints.channel:
         channels = (constraints.channel,)
     else:
-        channels = (DIRECT, RING) if any(node.mlx_channels for node in problem.nodes) else (DIRECT,)
+        channels = (DIRECT, RING) if any(node.engine_channels for node in problem.nodes) else (DIRECT,)
     problems = [problem if channel == problem.channel else problem.over(channel) for channel in channels]
     found = [each for over in problems for each in _grouped(over)]
     if constraints.channel == RING and constraints.strategy in {"", "pipeline"}:

@@ -12,13 +12,13 @@ from functools import cached_property
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds
 from meshinfer.planning.capacity.memory import NodeCapacity, beside, seat_memory
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, OffloadNeeds
 from meshinfer.planning.companions.vision import can_encode
 from meshinfer.planning.costs.all_reduce import sum_seconds
 from meshinfer.planning.costs.measured import LinkRates, link_rates, node_rates
 from meshinfer.planning.costs.stage_speeds import cached_expert_speed
-from meshinfer.planning.devices.engines import MLX_ALONE, Engines, engines_on
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, Engines, engines_on
 from meshinfer.planning.devices.seat_choice import NodeEngines
 from meshinfer.planning.files.disk_limits import disk_reach, has_small_disk
 from meshinfer.planning.files.downloads import fetch_rates
@@ -67,7 +67,7 @@ class Problem:
         channel: ChannelKind = DIRECT,
         micro_batches: int = 1,
         snapshots: int = 0,
-        engines: Engines = MLX_ALONE,
+        engines: Engines = DEFAULT_ALONE,
         expert_slots: int = 0,
     ) -> None:
         self.engines = engines
@@ -197,19 +197,19 @@ class Problem:
 
     def choices(self, index: int) -> NodeEngines | None:
         """The object that chooses the node's engine and devices for a layer range. None if the node has only MLX."""
-        if self.engines == MLX_ALONE:
+        if self.engines == DEFAULT_ALONE:
             return None
         if index not in self._choices:
             node, self._choices[index] = self.nodes[index], None
             if LLAMA_ENGINE in (own := engines_on(node, self.card, self.engines)):
-                given = node, self.traits(index), self._llama_needs, self.stage_hosts, self._by_layer
+                given = node, self.traits(index), self._offload_needs, self.stage_hosts, self._by_layer
                 self._choices[index] = NodeEngines(*given, has_mlx=DEFAULT_ENGINE in own, allows_disk=self.allows_disk)
         return self._choices[index]
 
     @cached_property
-    def _llama_needs(self) -> LlamaNeeds:
+    def _offload_needs(self) -> OffloadNeeds:
         pool = self.workload.context_tokens, self.workload.concurrency
-        return LlamaNeeds(self.card, *pool, self.prefill_chunk_tokens, self.kv_format, self._snapshots)
+        return OffloadNeeds(self.card, *pool, self.prefill_chunk_tokens, self.kv_format, self._snapshots)
 
     @cached_property
     def _by_layer(self) -> StageHosts:

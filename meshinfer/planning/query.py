@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, with_draft_window, with_usable
-from meshinfer.planning.devices.engines import MLX_ALONE, Engines
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, Engines
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.workload import Constraints, Workload
@@ -33,7 +33,7 @@ class PlanQuery:
     running: Placement | None = None
     """The loaded placement of this model. It is chosen again unless another one is better by more than `cost.HYSTERESIS`.
     Its memory must be free in `topology`."""
-    engines: Engines = MLX_ALONE
+    engines: Engines = DEFAULT_ALONE
     """The engines that seats may use in one search. The planner sets this; callers use `Constraints.engine`."""
     snapshots: int = 0
     """Number of recurrent-state snapshots for which each stage reserves memory in one search. Set by the planner."""

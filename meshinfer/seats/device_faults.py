@@ -19,7 +19,7 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
 
-MLX_GPU = ""
+MAIN_GPU = ""
 """The device id that represents MLX's GPU alongside the ids of llama.cpp's devices."""
 PROVEN_STEPS = 1000
 """A GPU is not banned for a fault after this many good steps: rare failovers cost less than running on the CPU.
@@ -77,7 +77,7 @@ class DeviceBlame:
         # Blame the GPU that the error message mentions. Most messages mention none, so fall back to the GPU with the
         # fewest layers, whose ban costs least.
         gpus = sorted(fault.seat.offload.gpus, key=lambda gpu: (gpu.device_id not in fault.what, gpu.layers))
-        device_id = gpus[0].device_id if is_llama else MLX_GPU
+        device_id = gpus[0].device_id if is_llama else MAIN_GPU
         self._blamed.setdefault(model, []).append(device_id)
         return device_id, []
 
@@ -88,6 +88,6 @@ def uses_device(device_id: str, placement: Placement, seat: Seat) -> bool:
     A ban of MLX's GPU stops every seat, because that GPU provides the node's main memory pool.
     """
     is_llama = placement.engine_of(seat) == LLAMA_ENGINE
-    return device_id == MLX_GPU or (
+    return device_id == MAIN_GPU or (
         is_llama and device_id in {CPU_DEVICE, *(gpu.device_id for gpu in seat.offload.gpus)}
     )

@@ -17,7 +17,7 @@ from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import OptionalModelId, WireInstanceId, WireModelId, WireNodeId, WirePlacementId
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import CacheRules
-from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, Device, MemoryPool, PoolBytes
+from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, EngineDevice, MemoryPool, PoolBytes
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import (
     DEFAULT_ENGINE,
@@ -369,7 +369,7 @@ class NodeCard:
     """Whether the engine keeps float weights in their stored type even though it computes in float32."""
     parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """The models of which the node stores only some layers. They are not listed in `models`."""
-    mlx_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
+    engine_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
     """MLX's own transports that tensor parallelism may use here. They are unencrypted, so they need `--trust-lan`."""
     transfers: Annotated[tuple[TransferReport, ...], sized(0, 16)] = ()
     keep_alive_seconds: Annotated[float, finite(0)] = 0.0
@@ -390,7 +390,7 @@ class NodeCard:
     """The optional extras of meshinfer that are installed on the node. Some models need one (`ModelCard.extra`)."""
     uses_mtp: bool = False
     """Whether the node may use multi-token prediction heads, by its settings."""
-    devices: Annotated[tuple[Device, ...], sized(0, MAX_DEVICES)] = ()
+    devices: Annotated[tuple[EngineDevice, ...], sized(0, MAX_DEVICES)] = ()
     """The devices that llama.cpp may use, the CPU first. Each GPU is listed once. Empty without that engine."""
     pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = ()
     """The node's memory outside MLX's device, such as other GPUs (`topology.devices`). `seats` lists its use."""
@@ -547,7 +547,7 @@ class NodeCard:
     def memory_free_bytes(self) -> int:
         return max(0, self.memory_usable_bytes - self.memory_promised_bytes)
 
-    def device(self, device_id: str) -> Device | None:
+    def device(self, device_id: str) -> EngineDevice | None:
         return next((each for each in self.devices if each.device_id == device_id), None)
 
     @property

@@ -24,7 +24,7 @@ from meshinfer.topology.card import (
     SeatReport,
     TransferReport,
 )
-from meshinfer.topology.devices import Device, MemoryPool
+from meshinfer.topology.devices import EngineDevice, MemoryPool
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import EngineName, Placement
 from meshinfer.topology.speed import KindSpeed
@@ -77,7 +77,7 @@ class CardChanges(TypedDict, total=False):
     memory_ceiling_bytes: int
     # Written by `machine.devices`
     engines: tuple[EngineName, ...]
-    devices: tuple[Device, ...]
+    devices: tuple[EngineDevice, ...]
     pools: tuple[MemoryPool, ...]
     device_faults: tuple[str, ...]
     # Written by `machine.layer_checks`

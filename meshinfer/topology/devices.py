@@ -31,7 +31,7 @@ PoolBytes = Annotated[tuple[tuple[PoolId, Bytes], ...], sized(0, MAX_DEVICES)]
 
 
 @dataclass(frozen=True, slots=True)
-class Device:
+class EngineDevice:
     """A compute device that llama.cpp has detected: the CPU or a GPU."""
 
     device_id: Annotated[str, sized(1, 64)]

@@ -14,7 +14,7 @@ from typing import Any
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.base.node_names import called
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import Device
+from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.link import Coordinate, Link, distance_seconds
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
@@ -135,7 +135,7 @@ class Topology:
                     tuple((seat.instance_id, seat.epoch, seat.seat_index, seat.state) for seat in card.seats),
                     tuple(map(_speed_facts, card.speeds)),
                     card.slowdown,
-                    card.mlx_channels,
+                    card.engine_channels,
                     card.engines,
                     *card.extras,
                     *_device_facts(card),
@@ -219,7 +219,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
     }
 
 
-def _device_to_json(card: NodeCard, device: Device) -> dict[str, Any]:
+def _device_to_json(card: NodeCard, device: EngineDevice) -> dict[str, Any]:
     usable = min(card.usable_bytes(device.pool), device.memory_bytes)
     return {
         "id": device.device_id,

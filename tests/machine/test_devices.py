@@ -21,7 +21,7 @@ from meshinfer.machine.devices import FREED_SECONDS, GPU_SECONDS, DevicePorts, N
 from meshinfer.machine.node_probes import only_device
 from meshinfer.machine.usable_memory import OUT_OF_MEMORY_SECONDS
 from meshinfer.system.hardware import nvidia
-from meshinfer.topology.devices import Device, MemoryPool
+from meshinfer.topology.devices import EngineDevice, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.found_devices import FoundDevice
 from tests.planning.devices.test_engines import LARGE, best
@@ -96,7 +96,7 @@ class Machine:
     def offered(self) -> list[str]:
         return [each.device_id for each in self.card.devices]
 
-    async def measure(self, device: Device, build: str) -> None:
+    async def measure(self, device: EngineDevice, build: str) -> None:
         self.measured.append((device.device_id, build))
         await trio.sleep_forever()
 

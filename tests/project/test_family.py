@@ -12,7 +12,7 @@ from scripts import family
 
 
 def test_every_feature_names_existing_tests():
-    for test in itertools.chain(*family.FEATURES.values(), family.ON_MLX_ALONE):
+    for test in itertools.chain(*family.FEATURES.values(), family.ON_DEFAULT_ALONE):
         file, name = test.partition("[")[0].split("::")
         assert f"def {name}(" in (family.ROOT / "tests" / file).read_text(encoding="utf-8")
 

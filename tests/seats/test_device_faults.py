@@ -17,7 +17,7 @@ from meshinfer.machine import gpu_nodes
 from meshinfer.machine.device_trials import BAN_SECONDS, DeviceTrials, run_trial
 from meshinfer.models import engine_jobs
 from meshinfer.models.engine_crashes import START_TRIES, crash_error, unexpected_error
-from meshinfer.seats.device_faults import MLX_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
+from meshinfer.seats.device_faults import MAIN_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
 from meshinfer.system.hardware import nvidia
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 
@@ -41,7 +41,7 @@ def fault(*layers: int, engine: str = "llama", model: str = "a", what: str = "it
         (fault(4, steps=PROVEN_STEPS), None),
         (fault(4, is_illegal_instruction=True), "CPU"),
         (fault(), None),
-        (fault(engine="mlx"), MLX_GPU),
+        (fault(engine="mlx"), MAIN_GPU),
     ],
 )
 def test_the_device_to_give_up(happened: RunnerFault, guilty: str | None):
@@ -94,7 +94,7 @@ def test_an_interruption_by_macos_bans_no_gpu(tmp_path: Path, reason: str, is_ba
         crash_error(-6, [f"error: {reason}", "ggml-metal-context.m:235: fatal error"]),
     ):
         assert isinstance(error, EngineFault)
-        assert DeviceBlame().judge(fault(engine="mlx", what=error.what), MAC)[0] == (MLX_GPU if is_banned else None)
+        assert DeviceBlame().judge(fault(engine="mlx", what=error.what), MAC)[0] == (MAIN_GPU if is_banned else None)
     DeviceTrials(tmp_path).record(gpu, text)  # as earlier releases did
     assert bool(DeviceTrials(tmp_path).failure(gpu)) == is_banned
 

@@ -19,14 +19,14 @@ from meshinfer.extras.simulator.cards import model_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.measured import node_rates
-from meshinfer.planning.costs.stage_speeds import llama_stage
+from meshinfer.planning.costs.stage_speeds import offload_stage
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.failover.replicas import spare_layers
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, with_kv_format
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import Device
+from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.placement import LLAMA_ENGINE, Placement
 from meshinfer.topology.speed import KindSpeed, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.records import PromptOutline
@@ -70,7 +70,7 @@ class _Machine:
         if self.is_mac:
             usable = ram * 3 // 4 if self.ram_gib > 32 else ram * 2 // 3
             card = replace(card, platform="Darwin", speeds=speeds, extras=("vlm",))
-            device = Device("MTL0", self.chip, "Metal", usable, shares_ram=True, speeds=speeds)
+            device = EngineDevice("MTL0", self.chip, "Metal", usable, shares_ram=True, speeds=speeds)
         else:
             usable, device = ram - 4 * GIB, gpu(0, 12 * GIB, speeds)
             card = replace(card, computes_float32=True, keeps_weights=True, speeds=_speeds("CPU"))
@@ -222,6 +222,6 @@ class Household(TimedMesh):
         node, card = self._cards[seat.node_id], with_kv_format(self.model, placement.kv_format)
         if card.engines:
             assert len(layers) == seat.layers, "shared prefills on llama.cpp are not modelled"
-            return llama_stage(node, self.model, placement, seat).speed
+            return offload_stage(node, self.model, placement, seat).speed
         work = model_work(card, node.arithmetic, placement.activations)
         return StageSpeed(layers.start, layers.stop, (node_rates(node, card).layers,), work=work)

@@ -7,10 +7,10 @@ from typing import Any
 
 from meshinfer.base.units import GIB, MIB
 from meshinfer.extras.simulator.cards import model_card, node_card
-from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES, llama_host_bytes
+from meshinfer.planning.capacity.offload_memory import GPU_CONTEXT_BYTES, host_cache_bytes
 from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, Device, MemoryPool
+from meshinfer.topology.devices import CPU_DEVICE, EngineDevice, MemoryPool
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
@@ -24,21 +24,21 @@ def speeds(stream_gb: float, gflops: float, kind: str = KIND) -> tuple[KindSpeed
     return (KindSpeed(kind, NodeSpeed(stream_gb * 1e9, flops, 3e-4, 2e-4, 3e-5, attention_flops_per_second=flops)),)
 
 
-def cpu(ram_bytes: int, measured: tuple[KindSpeed, ...] = ()) -> Device:
-    return Device(CPU_DEVICE, "CPU", "CPU", ram_bytes, shares_ram=True, speeds=measured)
+def cpu(ram_bytes: int, measured: tuple[KindSpeed, ...] = ()) -> EngineDevice:
+    return EngineDevice(CPU_DEVICE, "CPU", "CPU", ram_bytes, shares_ram=True, speeds=measured)
 
 
-def with_llama(node: NodeCard, *devices: Device) -> NodeCard:
+def with_llama(node: NodeCard, *devices: EngineDevice) -> NodeCard:
     """The node with llama.cpp on these devices. Nine tenths of a discrete GPU are usable."""
     own = (each for each in devices if not each.shares_ram)
     pools = tuple(MemoryPool(each.pool, each.memory_bytes, each.memory_bytes * 9 // 10) for each in own)
     return replace(node, engines=(DEFAULT_ENGINE, LLAMA_ENGINE), extras=(LLAMA_ENGINE,), devices=devices, pools=pools)
 
 
-def gpu(index: int, memory_bytes: int, measured: tuple[KindSpeed, ...] = (), name: str = "Radeon") -> Device:
+def gpu(index: int, memory_bytes: int, measured: tuple[KindSpeed, ...] = (), name: str = "Radeon") -> EngineDevice:
     """A discrete GPU."""
     device_id = f"Vulkan{index}"
-    return Device(device_id, name, "Vulkan", memory_bytes, shares_ram=False, pool=device_id, speeds=measured)
+    return EngineDevice(device_id, name, "Vulkan", memory_bytes, shares_ram=False, pool=device_id, speeds=measured)
 
 
 def _machine(name: str, usable_bytes: int, **more: Any) -> NodeCard:
@@ -48,7 +48,7 @@ def _machine(name: str, usable_bytes: int, **more: Any) -> NodeCard:
 def macbook(name: str = "macbook") -> NodeCard:
     """24 GB. Both engines are equally fast on its GPU."""
     node = _machine(name, 14 * GIB, accelerator="Apple M3", platform="Darwin", speeds=speeds(90, 3000, "q4g32"))
-    metal = Device("MTL0", "Apple M3", "Metal", 16 * GIB, shares_ram=True, speeds=speeds(90, 3000))
+    metal = EngineDevice("MTL0", "Apple M3", "Metal", 16 * GIB, shares_ram=True, speeds=speeds(90, 3000))
     return with_llama(node, cpu(24 * GIB, speeds(55, 300)), metal)
 
 
@@ -86,7 +86,7 @@ def with_mixed_engines(node: NodeCard) -> NodeCard:
 
     Each holds as many layers of 8 MiB as a node with MLX and 30 MiB does.
     """
-    kind, beside = int(node.name.removeprefix("node")) % 3, llama_host_bytes(0)
+    kind, beside = int(node.name.removeprefix("node")) % 3, host_cache_bytes(0)
     if kind == 0:
         return node
     devices = (cpu(GIB), gpu(0, (GPU_CONTEXT_BYTES + 22 * MIB) * 10 // 9)) if kind == 2 else (cpu(GIB),)

@@ -12,7 +12,7 @@ from meshinfer.machine.device_trials import TriedDevice
 from meshinfer.machine.layer_checks import CheckPorts
 from meshinfer.machine.layer_jobs import DeviceCheck
 from meshinfer.machine.model_verdicts import ModelVerdicts
-from meshinfer.seats.device_faults import MLX_GPU
+from meshinfer.seats.device_faults import MAIN_GPU
 from meshinfer.wire.layer_check import LM_HEAD, CheckedPart, CheckOrder, StepError
 
 FAULT = "layer 1 (attention) differs from the CPU by 90% in a decode step"
@@ -34,7 +34,7 @@ class SimGpu:
         assert node.services.layer_checks is not None
         device = TriedDevice("mlx", "Metal", "a simulated GPU", "Metal")
         node.services.layer_checks.ports = CheckPorts(
-            self.verdicts(node.home), lambda _engine, device_id: device if device_id == MLX_GPU else None, self._check
+            self.verdicts(node.home), lambda _engine, device_id: device if device_id == MAIN_GPU else None, self._check
         )
 
     def verdicts(self, home: Path) -> ModelVerdicts:

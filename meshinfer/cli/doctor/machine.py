@@ -38,7 +38,7 @@ from meshinfer.system.locked_install import needs_macos_update
 from meshinfer.system.native import llama_kernels
 from meshinfer.system.network.local_network import port_obstacle
 from meshinfer.system.privacy import private_temporary
-from meshinfer.topology.devices import Device
+from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.placement import LLAMA_ENGINE
 
 LITTLE_DISK_BYTES = 5 * GIB
@@ -208,7 +208,7 @@ def _llama_kernels(here: Settings) -> list[Finding]:
     return [Finding("kernels", f"llama.cpp has meshinfer's CPU kernels for {llama_kernels.last_build().level}")]
 
 
-def _llama_failure(home: Path, device: Device) -> MeshinferError | None:
+def _llama_failure(home: Path, device: EngineDevice) -> MeshinferError | None:
     """Why an agent would not use the device, or None. A GPU without a stored trial result is tested first."""
     from meshinfer.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice, run_trial  # noqa: PLC0415
 

@@ -50,7 +50,7 @@ from meshinfer.system.native.llama_builds import (
     missing_tool,
 )
 from meshinfer.system.processes import last_line, run_tool, start_child, wait_watched, without_secrets
-from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
 from meshinfer.wire.found_devices import FoundDevice
 
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
@@ -379,7 +379,7 @@ def build_features(directory: str = "") -> set[str]:
     return set(re.findall(r"(\w+) = 1\b", done.stdout))
 
 
-def _try_gpus(gpus: Sequence[Device], environment: dict[str, str]) -> None:
+def _try_gpus(gpus: Sequence[EngineDevice], environment: dict[str, str]) -> None:
     """Raise unless at least one GPU passes its trial. One is enough, because an agent skips failing GPUs."""
     failures: list[str] = []
     for gpu in gpus:

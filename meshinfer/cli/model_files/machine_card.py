@@ -18,7 +18,7 @@ from meshinfer.system.hardware.gpu_drivers import largest_gpu_bytes
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.host import gpu_api, has_symbol_interposition
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, EngineDevice, MemoryPool
 
 
 def own_card(home: Path | None) -> NodeCard:
@@ -29,14 +29,14 @@ def own_card(home: Path | None) -> NodeCard:
     settings, extras = settings_of(home), installed_extras()
     engines, uses_gpus = settings.offered_engines(extras), nvidia.CPU not in settings.gpus
     has_gpu, total = gpu_api() == "metal" or (uses_gpus and bool(nvidia.cuda_build())), total_bytes()
-    devices: list[Device] = []
+    devices: list[EngineDevice] = []
     if LLAMA in engines:
         from meshinfer.cli.engine.install import installed_backend  # noqa: PLC0415 - slow, and rarely needed
 
-        devices = [Device(CPU_DEVICE, "", CPU_DEVICE, total, shares_ram=True)]
+        devices = [EngineDevice(CPU_DEVICE, "", CPU_DEVICE, total, shares_ram=True)]
         # Assume a GPU, because a GPU build is installed only if it finds one.
         if uses_gpus and installed_backend() not in {None, "cpu"}:
-            devices.append(Device("GPU", "", "", total, shares_ram=True))
+            devices.append(EngineDevice("GPU", "", "", total, shares_ram=True))
     card = NodeCard(
         node_id=NodeId(THIS_MACHINE),
         incarnation=0,
@@ -88,6 +88,6 @@ def _with_vram(card: NodeCard, settings: Settings) -> NodeCard:
         card = replace(card, memory_total_bytes=total, memory_usable_bytes=usable, idle_ram_bytes=further.usable_bytes)
     else:
         cpu_pool, gpu_pool, further = MAIN_POOL, "GPU", MemoryPool("GPU", total, usable)
-    gpu = Device("GPU", "", "", total, shares_ram=False, pool=gpu_pool)
+    gpu = EngineDevice("GPU", "", "", total, shares_ram=False, pool=gpu_pool)
     devices = tuple(replace(each, pool=cpu_pool) if each.is_cpu else gpu for each in card.devices)
     return replace(card, devices=devices, pools=(further,) if devices else ())

@@ -29,7 +29,7 @@ from meshinfer.engine.llama.loading.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.machine.threads import DecodeThreads
 from meshinfer.engine.llama.machine.tuning import thread_counts
 from meshinfer.engine.llama.range_context import ImageBatch, Logits, RangeContext
-from meshinfer.planning.capacity.llama_memory import llama_kv_format
+from meshinfer.planning.capacity.offload_memory import offload_kv_format
 from meshinfer.planning.model_card import MTP_SESSIONS
 from meshinfer.system.hardware.cpu import waited_seconds
 from meshinfer.system.native.c_runtime import set_variables
@@ -296,7 +296,7 @@ def _save_at_once() -> Callable[[Any, int, Any, int, int], int]:
 
 def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:
     """Return the KV format to use. As in the planner, q8 is replaced if the model's heads do not support it."""
-    return llama_kv_format(card_of(layers.header, ModelId("model"), ""), wanted) if wanted == "q8" else wanted
+    return offload_kv_format(card_of(layers.header, ModelId("model"), ""), wanted) if wanted == "q8" else wanted
 
 
 def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:

@@ -47,7 +47,7 @@ from meshinfer.models.formats.projector import Projector
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.planning.capacity.llama_memory import llama_host_bytes
+from meshinfer.planning.capacity.offload_memory import host_cache_bytes
 from meshinfer.planning.model_card import MTP_SESSIONS
 from meshinfer.prefix_cache.blocks import KvBlock, Pieces
 from meshinfer.system.hardware.memory import available_bytes, resident_bytes
@@ -208,7 +208,7 @@ class LlamaStage(PipelineStage):
                 self.sessions.forget(kept.caches)
         if size.kv_format != before.kv_format:
             self._measure_cache()
-        self._sessions.bytes_beside_pool = llama_host_bytes(self._bytes_at(size.cells))
+        self._sessions.bytes_beside_pool = host_cache_bytes(self._bytes_at(size.cells))
 
     def _size(self, max_rows: int, context_tokens: int) -> ContextSize:
         traits = self._traits
@@ -243,7 +243,7 @@ class LlamaStage(PipelineStage):
             CacheSize(longer_whole - whole - window_bytes, state_bytes=(state - window_bytes) * self._traits.has_state),
             CacheSize(window_bytes, self._traits.window_tokens),
         ]
-        self._sessions.bytes_beside_pool = llama_host_bytes(self._bytes_at(context.size.cells))
+        self._sessions.bytes_beside_pool = host_cache_bytes(self._bytes_at(context.size.cells))
 
     def _bytes_at(self, length: int) -> int:
         """Return the size of a KV cache of `length` tokens."""

@@ -206,7 +206,7 @@ class Cluster:
             speculates=self._settings.get("speculative_decoding", True),
             fails_over_to_disk=self._settings.get("failover_to_disk", True),
             helps=() if self._settings.get("shared_prefill", True) else None,
-            mlx_channels=self._mlx_channels,
+            engine_channels=self._mlx_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
         )
         own_card = OwnCard(self._equip(card), home)

@@ -20,7 +20,7 @@ from meshinfer.extras.simulator.clocks import (
 from meshinfer.extras.simulator.cluster import Cluster, SimNode, at_once
 from meshinfer.extras.simulator.engine import FakeSpeed, Step
 from meshinfer.extras.simulator.guarantees import Reading, rest_violations, trace_violations
-from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
+from meshinfer.planning.capacity.offload_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.topology.devices import CPU_DEVICE
 

@@ -38,7 +38,7 @@ from meshinfer.planning.costs.all_reduce import group_delay_seconds
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.costs.measured import has_device_speeds, has_speeds
 from meshinfer.planning.devices.engine_choice import is_measured
-from meshinfer.planning.devices.engines import MLX_ALONE
+from meshinfer.planning.devices.engines import DEFAULT_ALONE
 from meshinfer.planning.failover.repair import uses_any
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.prediction import Prediction
@@ -246,7 +246,7 @@ class SlowPlacements:
             (each, gain(instance, running, each.prediction))
             for each in preview.plans
             if each.prediction and each.placement != placement and not uses_any(each.placement, topology.blocked)
-            if each.placement.engines == MLX_ALONE or is_measured(topology, each.placement)
+            if each.placement.engines == DEFAULT_ALONE or is_measured(topology, each.placement)
             if not stays_whole or len(each.placement.stages) == 1
         ]
         tokens = max((report.cached_tokens for report in instance.reports if report), default=0)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from meshinfer.planning.capacity.llama_memory import devices_for
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.capacity.offload_memory import devices_for
 from meshinfer.planning.devices.engines import BOTH, engines_on
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from meshinfer.planning.capacity.llama_memory import MAX_SLOTS
 from meshinfer.planning.capacity.memory import seat_memory, with_usable
+from meshinfer.planning.capacity.offload_memory import MAX_SLOTS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload

@@ -32,7 +32,7 @@ from meshinfer.planning.costs.chunks import LARGEST_CHUNK_TOKENS, uploads_expert
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.devices.disk_experts import slot_counts
 from meshinfer.planning.devices.engine_choice import best_engines, with_disk_advice
-from meshinfer.planning.devices.engines import MLX_ALONE, combinations, engines_of, on_engines
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, combinations, engines_of, on_engines
 from meshinfer.planning.model_card import ModelCard, with_vision, without_mtp
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, SeatMemory
 from meshinfer.planning.problem import memory_in_turn
@@ -193,12 +193,12 @@ def _choose_engines(query: PlanQuery, search: Search) -> Preview:
     tried = combinations(card, query.topology.nodes, card.vision.engine if card.vision else constraints.engine)
     if not tried:
         return preview_texts.refused("engine", engine_texts.no_engine(card, constraints.engine))
-    if tried != [MLX_ALONE] and (
+    if tried != [DEFAULT_ALONE] and (
         why := engine_texts.beyond_llama(card, query.workload.concurrency, constraints.strategy, constraints.channel)
     ):
-        if MLX_ALONE not in tried:
+        if DEFAULT_ALONE not in tried:
             return preview_texts.refused("engine", why)
-        tried = [MLX_ALONE]
+        tried = [DEFAULT_ALONE]
     previews = [search(replace(query, card=on_engines(card, each), engines=each)) for each in tried]
     return best_engines(query.topology, previews)
 

@@ -3,7 +3,7 @@
 `seat_memory` is the reference. The planner uses it for the placements that it proposes, and a node that is asked for a
 lease recomputes it with its own numbers, so neither has to trust the other. `RangeNeeds` gives the same sum for any
 layer range of one model in constant time, for the searches; a property test checks that both agree. This module models
-MLX; `llama_memory` models llama.cpp.
+MLX; `offload_memory` models llama.cpp.
 
 The sessions share a KV pool of context × concurrency tokens, and one may take all of it. The estimate assumes that all
 slots hold sessions of equal length. That is the worst case, because each session has its own sliding windows and
@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
 
-from meshinfer.planning.capacity.llama_memory import LlamaNeeds
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.costs.chunk_rule import full_chunk_end
 from meshinfer.planning.costs.work import recurrence_of
 from meshinfer.planning.model_card import (
@@ -94,7 +94,7 @@ def seat_memory(
     """
     seat = placement.seats[seat_index]
     if placement.engine_of(seat) == LLAMA_ENGINE:
-        needs = llama_needs(card, placement, prefill_chunk_tokens)
+        needs = offload_needs(card, placement, prefill_chunk_tokens)
         return needs.seat_memory(seat.start, seat.end, seat.offload, node)
     card = with_draft_window(with_vision(card, wanted=placement.vision))
     prefill_chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
@@ -141,12 +141,12 @@ def seat_memory(
     )
 
 
-def llama_needs(card: ModelCard, placement: Placement, prefill_chunk_tokens: int) -> LlamaNeeds:
+def offload_needs(card: ModelCard, placement: Placement, prefill_chunk_tokens: int) -> OffloadNeeds:
     """Build llama.cpp's memory model for `placement`, with its KV pool, MTP head, vision encoder and snapshots."""
     card = with_draft_window(with_vision(card, wanted=placement.vision))
     chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     pool = placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format
-    return LlamaNeeds(
+    return OffloadNeeds(
         card if placement.mtp else without_mtp(card), *pool, placement.snapshots, placement.rollback_tokens
     )
 

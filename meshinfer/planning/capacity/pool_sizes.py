@@ -17,8 +17,8 @@ from functools import cache, partial
 from itertools import islice, permutations
 
 from meshinfer.planning.capacity.embedder_room import holds_embedder
-from meshinfer.planning.capacity.llama_memory import LlamaNeeds
 from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, with_draft_window
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.devices.disk_experts import slot_counts
 from meshinfer.planning.devices.engines import Engines, combinations, engines_on, on_engines
 from meshinfer.planning.devices.offloads import Offloads
@@ -170,13 +170,13 @@ def fits_in_order(
         )
 
     @cache
-    def llama_needs() -> LlamaNeeds:
-        return LlamaNeeds(card, context_tokens, concurrency, prefill_chunk_tokens, kv_format)
+    def offload_needs() -> OffloadNeeds:
+        return OffloadNeeds(card, context_tokens, concurrency, prefill_chunk_tokens, kv_format)
 
     def furthest_end(node: NodeCard, engine: str, bounds: Sequence[int], start: int) -> int:
         if engine == LLAMA_ENGINE:
             fits = partial(
-                Offloads(llama_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
+                Offloads(offload_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
             )
             return start + bisect_left(bounds[start + 1 :], True, key=lambda end: not fits(end))
         own = needs(node.arithmetic, node.lacks_fused_prefill)

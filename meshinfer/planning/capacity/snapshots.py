@@ -17,8 +17,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.capacity.llama_memory import ROLLING_BACK, ram_pool
 from meshinfer.planning.capacity.memory import seat_memory
+from meshinfer.planning.capacity.offload_memory import ROLLING_BACK, ram_pool
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import MAIN_POOL

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.costs.cost import worth_moving
-from meshinfer.planning.devices.engines import MLX_ALONE
+from meshinfer.planning.devices.engines import DEFAULT_ALONE
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.problem import memory_in_turn
@@ -36,7 +36,7 @@ def can_run_head(card: ModelCard, placement: Placement, own_nodes: Sequence[Node
     if placement.engine_of(placement.seats[-1]) == LLAMA_ENGINE:
         engine = card.on_engine(LLAMA_ENGINE)
         return bool(engine and engine.mtp)
-    return card.mtp is not None and placement.engines == MLX_ALONE
+    return card.mtp is not None and placement.engines == DEFAULT_ALONE
 
 
 def is_head_worth_it(with_room: Plan, without: Plan) -> bool:

@@ -27,7 +27,7 @@ On two cores it takes 6 ms with three ranks and 20 ms with four, because a waiti
 
 def can_add_up(node: NodeCard, channel: ChannelKind) -> bool:
     """Whether the node can take part in a tensor-parallel all-reduce over this transport."""
-    return channel == DIRECT or channel in node.mlx_channels
+    return channel == DIRECT or channel in node.engine_channels
 
 
 def machine_of(node: NodeCard) -> Hashable:

@@ -17,7 +17,7 @@ from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshot
 from meshinfer.planning.costs.chunk_rule import full_chunk_end, rounded_tokens, scheduled_chunk_tokens
 from meshinfer.planning.costs.cost import StageSpeed, prefill_time
 from meshinfer.planning.costs.measured import node_rates
-from meshinfer.planning.costs.stage_speeds import llama_stage, mlx_runs
+from meshinfer.planning.costs.stage_speeds import cached_expert_runs, offload_stage
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.problem import memory_in_turn
@@ -54,9 +54,9 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
     for seat in placement.leads:
         node = by_id[seat.node_id]
         if placement.engine_of(seat) == LLAMA_ENGINE:
-            stage = llama_stage(node, card, placement, seat).speed
+            stage = offload_stage(node, card, placement, seat).speed
         else:
-            rates, runs = node_rates(node, card), mlx_runs(node, card, seat)
+            rates, runs = node_rates(node, card), cached_expert_runs(node, card, seat)
             stage = StageSpeed(seat.start, seat.end, (rates.layers,), runs=runs, experts=(rates.experts,))
         work = stage.work or model_work(card, node.arithmetic)
         double, single = (prefill_time(work, stage, size, tokens).seconds / seat.ranks for size in (2 * tokens, tokens))

@@ -16,7 +16,7 @@ from meshinfer.planning.costs.work import layer_work, recurrence_of
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, Device
+from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import (
@@ -137,7 +137,7 @@ def _unbatched_experts(speed: NodeSpeed, card: ModelCard) -> NodeSpeed | None:
     return replace(speed, flops_per_second=flops, layer_overhead_seconds=0.0, graph_seconds=0.0)
 
 
-def has_device_speeds(node: NodeCard, device: Device) -> bool:
+def has_device_speeds(node: NodeCard, device: EngineDevice) -> bool:
     """Whether a llama.cpp device has measured speeds and all of them are plausible."""
     arithmetic = Arithmetic.FLOAT32_OVER_STORED if device.is_cpu else Arithmetic.AS_STORED
     checks = [is_plausible(each.kind, each.speed, arithmetic, node.cpu_cores) for each in device.speeds]

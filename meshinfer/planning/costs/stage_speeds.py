@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields, replace
 from itertools import pairwise
 from typing import Literal
 
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, llama_kv_format
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, offload_kv_format
 from meshinfer.planning.costs.cost import DeviceRun, UploadedSpeed
 from meshinfer.planning.costs.measured import UNMEASURED_DISK, NodeRates, device_rates, node_rates
 from meshinfer.planning.costs.work import layer_work, model_work
@@ -138,7 +138,7 @@ def _filling_seconds(node: NodeCard, card: ModelCard, speed: NodeSpeed) -> tuple
     return uploading + converting, _STACK_WAIT_SECONDS + converts * _CONVERSION_SECONDS
 
 
-def mlx_runs(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[DeviceRun, ...]:
+def cached_expert_runs(node: NodeCard, card: ModelCard, seat: Seat) -> tuple[DeviceRun, ...]:
     """The speeds of an MLX seat's layers and on-disk experts (`StageSpeed.runs`). Empty if none are on disk."""
     experts = cached_expert_speed(node, card, seat.offload.expert_slots)
     return (DeviceRun(seat.start, seat.end, node_rates(node, card).layers, experts),) if experts else ()
@@ -148,7 +148,7 @@ def _disk_rate(measured: float) -> float:
     return quantise(measured) if measured >= LEAST_RATE else UNMEASURED_DISK
 
 
-def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:
+def offload_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:
     """Describe a llama.cpp seat's speeds and work for the cost model."""
     runs = layer_runs(seat.start, seat.end, seat.offload)
     used = [CPU_DEVICE] * any(run.experts for run in runs) + [run.device_id for run in runs]
@@ -170,7 +170,7 @@ def llama_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Sea
         inner_assumed="",
         sum_seconds=0.0,
         work=model_work(
-            with_kv_format(card, llama_kv_format(card, placement.kv_format)), ARITHMETIC, placement.activations
+            with_kv_format(card, offload_kv_format(card, placement.kv_format)), ARITHMETIC, placement.activations
         ),
         runs=tuple(
             DeviceRun(

@@ -15,8 +15,8 @@ from dataclasses import replace
 from functools import reduce
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.capacity.llama_memory import LlamaNeeds
 from meshinfer.planning.capacity.memory import beside, with_usable
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
 from meshinfer.planning.costs.chunks import (
     LARGEST_CHUNK_TOKENS,
@@ -115,7 +115,7 @@ def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens:
         if placement.engine_of(seat) == LLAMA_ENGINE:
             others = replace(placement, seats=(*own[:index], *own[index + 1 :]))
             left = reduce(beside, memory_in_turn(card, others, [node], usual_tokens), node)
-            offloads = Offloads(LlamaNeeds(plain, *pool, placement.snapshots), left, allows_disk=True)
+            offloads = Offloads(OffloadNeeds(plain, *pool, placement.snapshots), left, allows_disk=True)
             own[index] = replace(seat, offload=next(offloads.fitting(seat.start, seat.end), seat.offload))
     by_start = {seat.start: seat.offload for seat in own}
     if cached := [seat for seat in own if seat.offload.expert_slots]:

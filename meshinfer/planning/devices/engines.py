@@ -11,7 +11,7 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 
 Engines = tuple[str, ...]
-MLX_ALONE: Engines = (DEFAULT_ENGINE,)
+DEFAULT_ALONE: Engines = (DEFAULT_ENGINE,)
 LLAMA_ALONE: Engines = (LLAMA_ENGINE,)
 BOTH: Engines = (DEFAULT_ENGINE, LLAMA_ENGINE)
 IDEFICS_TYPES = ("idefics3", "smolvlm")
@@ -35,7 +35,7 @@ def offers(node: NodeCard, engine: str) -> bool:
 
 def lacking_llama(nodes: Sequence[NodeCard], engines: Engines) -> list[NodeId]:
     """The nodes that have not installed llama.cpp. Empty if `engines` is only MLX."""
-    return [node.node_id for node in nodes if engines != MLX_ALONE and LLAMA_ENGINE not in node.extras]
+    return [node.node_id for node in nodes if engines != DEFAULT_ALONE and LLAMA_ENGINE not in node.extras]
 
 
 def engines_on(node: NodeCard, card: ModelCard, engines: Engines = BOTH) -> Engines:
@@ -76,11 +76,11 @@ def combinations(card: ModelCard, nodes: Iterable[NodeCard], forced: str = "") -
     if able != BOTH:
         return [able] if able else []
     if not any(engines_on(node, card, LLAMA_ALONE) for node in nodes):
-        return [MLX_ALONE]
+        return [DEFAULT_ALONE]
     if not card.mixes_engines:
-        return [MLX_ALONE, LLAMA_ALONE]
+        return [DEFAULT_ALONE, LLAMA_ALONE]
     is_covered = cut_points(card, BOTH) == cut_points(card, LLAMA_ALONE) and not card.any_head
-    return [MLX_ALONE, BOTH] if is_covered else [MLX_ALONE, LLAMA_ALONE, BOTH]
+    return [DEFAULT_ALONE, BOTH] if is_covered else [DEFAULT_ALONE, LLAMA_ALONE, BOTH]
 
 
 def cut_points(card: ModelCard, engines: Iterable[str]) -> tuple[int, ...]:
@@ -91,6 +91,6 @@ def cut_points(card: ModelCard, engines: Iterable[str]) -> tuple[int, ...]:
 
 def on_engines(card: ModelCard, engines: Engines) -> ModelCard:
     """Restrict `card` to what all `engines` support. Tensor parallelism and `ModelCard.mtp` need MLX on every seat."""
-    if engines != MLX_ALONE:
+    if engines != DEFAULT_ALONE:
         return replace(card, cut_points=cut_points(card, engines), tensor_degrees=(), mtp=None)
     return replace(card, cut_points=cut_points(card, engines)) if card.engines else card

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import reduce
 
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds
-from meshinfer.planning.capacity.memory import beside, llama_needs
+from meshinfer.planning.capacity.memory import beside, offload_needs
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, OffloadNeeds
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
 from meshinfer.planning.devices.offloads import Offloads
 from meshinfer.planning.model_card import ModelCard
@@ -60,11 +60,11 @@ def with_expert_caches(
         node = topology.by_id[seat.node_id]
         others = tuple(each for each in seats if each.node_id == seat.node_id and each is not seat)
         node = reduce(beside, memory_in_turn(card, replace(least, seats=others), [node], chunk_tokens), node)
-        seats[index] = replace(seat, offload=_offload(llama_needs(card, least, chunk_tokens), node, seat, size))
+        seats[index] = replace(seat, offload=_offload(offload_needs(card, least, chunk_tokens), node, seat, size))
     return with_snapshots(card, replace(least, seats=tuple(seats)), topology.nodes, chunk_tokens)
 
 
-def _offload(needs: LlamaNeeds, node: NodeCard, seat: Seat, size: int) -> Offload:
+def _offload(needs: OffloadNeeds, node: NodeCard, seat: Seat, size: int) -> Offload:
     plain = seat.offload
     if plain.expert_cache_bytes:
         if plain.expert_cache_bytes == size and (kept := _with_cache(needs, node, seat, size)):
@@ -75,7 +75,7 @@ def _offload(needs: LlamaNeeds, node: NodeCard, seat: Seat, size: int) -> Offloa
     return _with_cache(needs, node, replace(seat, offload=plain), size) or plain
 
 
-def _with_cache(needs: LlamaNeeds, node: NodeCard, seat: Seat, size: int) -> Offload | None:
+def _with_cache(needs: OffloadNeeds, node: NodeCard, seat: Seat, size: int) -> Offload | None:
     """The seat's offload with a cache of `size` bytes and the fewest experts moved to RAM. None if none fits."""
     offload, start, end = seat.offload, seat.start, seat.end
     first = end - offload.gpu_layers

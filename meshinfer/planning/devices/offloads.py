@@ -14,9 +14,9 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from meshinfer.planning.capacity.llama_memory import LlamaNeeds, devices_for, ram_pool
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds, devices_for, ram_pool
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import MAIN_POOL, Device
+from meshinfer.topology.devices import MAIN_POOL, EngineDevice
 from meshinfer.topology.placement import DeviceLayers, Offload
 
 
@@ -31,7 +31,12 @@ class Offloads:
     """
 
     def __init__(
-        self, needs: LlamaNeeds, node: NodeCard, *, allows_disk: bool = False, gpus: Sequence[Device] | None = None
+        self,
+        needs: OffloadNeeds,
+        node: NodeCard,
+        *,
+        allows_disk: bool = False,
+        gpus: Sequence[EngineDevice] | None = None,
     ) -> None:
         devices = devices_for(node, needs.card)
         self._needs = needs
@@ -65,7 +70,7 @@ class Offloads:
             return Offload((DeviceLayers(self._gpus[0].device_id, end - start),))
         return offload
 
-    def _filled(self, start: int, end: int, gpus: Sequence[Device], *, uses_disk: bool) -> tuple[Offload, bool]:
+    def _filled(self, start: int, end: int, gpus: Sequence[EngineDevice], *, uses_disk: bool) -> tuple[Offload, bool]:
         """Put as many layers as possible on `gpus`. Return that assignment, and whether the seat then fits."""
         needs, layers, ram = self._needs, end - start, self._ram
         free = dict(self._free)
@@ -97,7 +102,7 @@ class Offloads:
         self,
         start: int,
         end: int,
-        gpus: Sequence[Device],
+        gpus: Sequence[EngineDevice],
         free: dict[str, int],
         moved: int,
         *,

@@ -28,8 +28,8 @@ from functools import cached_property, partial
 from itertools import pairwise
 from math import sqrt
 
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds, devices_for
 from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, OffloadNeeds, devices_for
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.costs.measured import device_rates, gpus_beside_cpu, has_device_speeds, has_speeds
 from meshinfer.planning.costs.stage_speeds import ExpertPlace, expert_speed, layer_runs
@@ -74,7 +74,7 @@ class NodeEngines:
         self,
         node: NodeCard,
         traits: NodeTraits,
-        needs: LlamaNeeds,
+        needs: OffloadNeeds,
         by_block: StageHosts,
         by_layer: StageHosts,
         *,

@@ -25,7 +25,7 @@ from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, context_limit, 
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.devices.disk_experts import as_if_resident, with_experts_on_disk
 from meshinfer.planning.devices.engine_choice import is_measured
-from meshinfer.planning.devices.engines import MLX_ALONE, engines_on
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, engines_on
 from meshinfer.planning.failover.restore import prefill_seconds
 from meshinfer.planning.files.stored_layers import stores
 from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk
@@ -163,7 +163,7 @@ class DiskRepair:
         if not self._able:
             is_off = any(not node.fails_over_to_disk for node in self.left.nodes)
             return "the setting failover_to_disk is off" if is_off else "no other laptop can run it"
-        if not reads_experts_from_disk(self.card) and self.old.engines == MLX_ALONE:
+        if not reads_experts_from_disk(self.card) and self.old.engines == DEFAULT_ALONE:
             return "MLX cannot read its experts one by one"
         return "" if self._takers else NO_FILES
 

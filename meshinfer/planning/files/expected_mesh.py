@@ -10,13 +10,13 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import permutations
 
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, llama_devices
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, llama_devices
 from meshinfer.planning.costs.measured import UNMEASURED_WITHOUT_KERNELS, has_device_speeds, has_speeds
 from meshinfer.planning.devices.engines import BOTH
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, Device, MemoryPool
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, EngineDevice, MemoryPool
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import LLAMA_ENGINE
@@ -60,13 +60,13 @@ def with_extra(node: NodeCard, extra: str) -> NodeCard:
         return node
     devices, pools = () if node.has_discrete_gpu else llama_devices(node), node.pools
     if node.has_discrete_gpu and not node.main_node_id and (ram := node.idle_ram_bytes):
-        devices = (Device(CPU_DEVICE, "", CPU_DEVICE, ram, shares_ram=True, pool=RAM_POOL),)
+        devices = (EngineDevice(CPU_DEVICE, "", CPU_DEVICE, ram, shares_ram=True, pool=RAM_POOL),)
         pools = (MemoryPool(RAM_POOL, ram, ram),)
     if not node.is_cpu or node.idle_gpu_bytes == 0:
         backend = "" if node.is_cpu else "CUDA" if node.has_discrete_gpu else "Metal"
-        devices += (Device(_GPU, "", backend, node.memory_total_bytes, shares_ram=not node.has_discrete_gpu),)
+        devices += (EngineDevice(_GPU, "", backend, node.memory_total_bytes, shares_ram=not node.has_discrete_gpu),)
     elif vram := node.idle_gpu_bytes:
-        devices += (Device(_GPU, "", "", vram, shares_ram=False, pool=_GPU),)
+        devices += (EngineDevice(_GPU, "", "", vram, shares_ram=False, pool=_GPU),)
         pools = (MemoryPool(_GPU, vram, vram * 9 // 10),)
     return replace(node, engines=BOTH, devices=devices, pools=pools)
 
@@ -91,7 +91,7 @@ def prepared_for(node: NodeCard, card: ModelCard) -> NodeCard:
         measured.setdefault(shared, mlx)
     cpu = _four_bits(measured.setdefault(CPU_DEVICE, _only(typical_cpu)))
 
-    def speeds_of(device: Device) -> tuple[KindSpeed, ...]:
+    def speeds_of(device: EngineDevice) -> tuple[KindSpeed, ...]:
         return _with_formats(measured.get(device.device_id) or _only(_typical_gpu(device, cpu)), card, ARITHMETIC)
 
     return replace(
@@ -132,7 +132,7 @@ def _four_bits(speeds: Collection[KindSpeed]) -> NodeSpeed:
     return by_kind[next(kind for kind in (*_FOUR_BITS, *by_kind) if kind in by_kind)]
 
 
-def _typical_gpu(device: Device, cpu: NodeSpeed) -> NodeSpeed:
+def _typical_gpu(device: EngineDevice, cpu: NodeSpeed) -> NodeSpeed:
     """The speed of an unmeasured GPU beside this CPU. A discrete one is at least twice as fast."""
     if device.shares_ram:
         flops = cpu.flops_per_second * TYPICAL_INTEGRATED_GPU.flops_per_second / TYPICAL_CPU.flops_per_second

@@ -13,8 +13,8 @@ from math import inf
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC
 from meshinfer.planning.capacity.pool_sizes import context_limit, fits_in_some_order, longest_context
 from meshinfer.planning.capacity.room import AGENT_TOKENS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time

@@ -50,7 +50,7 @@ class ModelForm:
     active_weights: int = 0
     """Number of weights that one token uses in a mixture of experts. 0 means all weights."""
     splits: bool = True
-    grows_on_mlx: bool = False
+    grows_if_converted: bool = False
     """Whether MLX converts these weights to a larger format when it runs without the CPU kernels."""
     is_mxfp4: bool = False
     has_resident_experts: bool = False
@@ -122,7 +122,7 @@ class ModelForm:
         )
 
     def _stored(self, size_bytes: int) -> TensorBytes:
-        grown = size_bytes if self.grows_on_mlx else 0
+        grown = size_bytes if self.grows_if_converted else 0
         return TensorBytes(
             size_bytes, converted_bytes=int(grown * _CONVERTED_SHARE), narrowed_bytes=int(grown * _NARROWED_SHARE)
         )

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_rate
-from meshinfer.planning.capacity.llama_memory import MAX_SLOTS, LlamaNeeds, llama_devices
+from meshinfer.planning.capacity.offload_memory import MAX_SLOTS, OffloadNeeds, llama_devices
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.planning.devices.engines import (
     BOTH,
-    MLX_ALONE,
+    DEFAULT_ALONE,
     Engines,
     cut_points,
     engines_of,
@@ -83,7 +83,7 @@ def beyond_llama(card: ModelCard, concurrency: int, strategy: str, channel: str)
 
 
 def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> str:
-    engine = DEFAULT_ENGINE if engines == MLX_ALONE else LLAMA_ENGINE
+    engine = DEFAULT_ENGINE if engines == DEFAULT_ALONE else LLAMA_ENGINE
     lacking = lacking_llama(nodes, engines)
     others = [node.node_id for node in nodes if node.node_id not in lacking]
     sentences: list[str] = []
@@ -179,7 +179,7 @@ def runs_whole(card: ModelCard, why: str) -> str:
     return f"{card.model_id} runs whole on one node, because {why}."
 
 
-def unusable_devices(topology: Topology, node: NodeCard, seat: Seat, needs: LlamaNeeds) -> str:
+def unusable_devices(topology: Topology, node: NodeCard, seat: Seat, needs: OffloadNeeds) -> str:
     """Explain that a seat's device is missing or cannot address enough memory. Empty if all are usable."""
     known = [each.device_id for each in llama_devices(node)]
     for device, held in needs.by_device(seat.start, seat.end, seat.offload, node):

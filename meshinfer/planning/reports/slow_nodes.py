@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from meshinfer.base.ids import NodeId
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, devices_for
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, devices_for
 from meshinfer.planning.costs.cost import StageSpeed, decode_time
 from meshinfer.planning.costs.measured import NodeRates, device_rates, has_device_speeds, has_speeds, node_rates
 from meshinfer.planning.costs.work import model_work
-from meshinfer.planning.devices.engines import BOTH, MLX_ALONE, engines_of, engines_on
+from meshinfer.planning.devices.engines import BOTH, DEFAULT_ALONE, engines_of, engines_on
 from meshinfer.planning.files.expected_mesh import can_install, prepared_for, with_extra
 from meshinfer.planning.files.form_choice import MANY_TIMES, WORTH_REMINDING
 from meshinfer.planning.files.form_prices import fastest_device
@@ -116,7 +116,7 @@ def _why_unused(topology: Topology, placement: Placement) -> str:
 def _llama_gain(node: NodeCard, card: ModelCard) -> float:
     """The predicted speedup of llama.cpp over MLX for this model on the node. 0 if they cannot be compared."""
     # Compare only nodes where MLX runs on the CPU. On a GPU that MLX supports, both engines perform alike.
-    is_comparable = node.is_cpu and engines_on(node, card, MLX_ALONE)
+    is_comparable = node.is_cpu and engines_on(node, card, DEFAULT_ALONE)
     if not is_comparable:
         return 0.0
     equipped = prepared_for(replace(with_extra(node, LLAMA_ENGINE), engines=BOTH), card)

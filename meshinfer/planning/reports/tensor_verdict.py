@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from meshinfer.planning.costs.all_reduce import machine_of
-from meshinfer.planning.devices.engines import MLX_ALONE, engines_of, engines_on
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, engines_of, engines_on
 from meshinfer.planning.plan import Preview
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports.plan_texts import takes
@@ -21,7 +21,7 @@ def tensor_verdict(query: PlanQuery, preview: Preview) -> str:
         if grouped is (chosen := preview.plans[0]):
             return f"used on {who}"
         return f"possible on {who}, where {takes(grouped.prediction, chosen.prediction)}"
-    able = [each for each in query.allowed_nodes if not each.takes_nothing and engines_on(each, card, MLX_ALONE)]
+    able = [each for each in query.allowed_nodes if not each.takes_nothing and engines_on(each, card, DEFAULT_ALONE)]
     least = min(card.tensor_degrees)
     if len(able) < least:
         return f"not possible here; this model needs {group_sizes(card)} laptops with MLX for it"
@@ -33,6 +33,6 @@ def tensor_verdict(query: PlanQuery, preview: Preview) -> str:
         return "possible with --strategy tensor, but it gains nothing within one machine"
     if query.workload.objective == "fit" and not asked.strategy:
         return "this model allows it; --strategy tensor plans it"
-    if preview.plans and preview.plans[0].placement.engines != MLX_ALONE:
+    if preview.plans and preview.plans[0].placement.engines != DEFAULT_ALONE:
         return "this model allows it, but only with --engine mlx"
     return f"this model allows it on {group_sizes(card)} laptops, but these lack the memory for equal shares"

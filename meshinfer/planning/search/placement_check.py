@@ -10,8 +10,8 @@ from itertools import compress, pairwise, permutations
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.capacity.fallbacks import memory_with_encoder, trimmed
-from meshinfer.planning.capacity.llama_memory import LlamaNeeds
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.capacity.snapshots import with_snapshots
 from meshinfer.planning.companions import vision
 from meshinfer.planning.companions.mtp import with_head
@@ -20,12 +20,12 @@ from meshinfer.planning.costs.chunk_rule import mean_chunk_tokens
 from meshinfer.planning.costs.chunks import expected_chunk_tokens, holds_scores, reserved_scores, with_best_chunk
 from meshinfer.planning.costs.cost import ModelWork
 from meshinfer.planning.costs.measured import link_rates, node_rates
-from meshinfer.planning.costs.stage_speeds import llama_stage, mlx_runs
+from meshinfer.planning.costs.stage_speeds import cached_expert_runs, offload_stage
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.devices.disk_experts import as_if_resident, lacking_memory, with_experts_on_disk
 from meshinfer.planning.devices.engines import (
     BOTH,
-    MLX_ALONE,
+    DEFAULT_ALONE,
     Engines,
     engines_of,
     is_faulty,
@@ -198,11 +198,11 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
         return refused(f"The placement forces the engine {placement.forced_engine}, but a seat has another.")
     if any(seat.offload.expert_slots for seat in placement.seats) and (why := _why_no_slots(placement, card)):
         return refused(why)
-    if placement.engines == MLX_ALONE:
+    if placement.engines == DEFAULT_ALONE:
         return None
     if why := engine_texts.beyond_llama(card, placement.concurrency, strategy_of(placement.stages), placement.channel):
         return refused(why)
-    needs = LlamaNeeds(
+    needs = OffloadNeeds(
         without_mtp(with_vision(card, wanted=False)),
         placement.context_tokens,
         placement.concurrency,
@@ -266,7 +266,7 @@ def predict_placement(
         seats = [placement.seats[index] for index in stage]
         nodes = [topology.by_id[seat.node_id] for seat in seats]
         if placement.engine_of(seats[0]) == LLAMA_ENGINE:
-            stages.append(llama_stage(nodes[0], card, placement, seats[0]))
+            stages.append(offload_stage(nodes[0], card, placement, seats[0]))
             continue
         ranks = [seat.node_id for seat in seats]
         inner, assumed = None, ""
@@ -287,7 +287,7 @@ def predict_placement(
                 sum_seconds=sum_seconds(nodes, placement.channel),
                 in_ring=placement.channel != DIRECT,
                 work=work(max(node.arithmetic for node in nodes), kv_format),
-                runs=mlx_runs(nodes[0], card, seats[0]),
+                runs=cached_expert_runs(nodes[0], card, seats[0]),
             )
         )
     prefill_chunk_tokens = _priced_chunk_tokens(placement, topology, card, workload, prefill_chunk_tokens)

@@ -16,7 +16,7 @@ from meshinfer.engine.llama.loading.cuts import legal_cuts
 from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
-from meshinfer.planning.capacity.llama_memory import ROLLING_BACK, LlamaNeeds
+from meshinfer.planning.capacity.offload_memory import ROLLING_BACK, OffloadNeeds
 from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
 from tests import slow_except
@@ -162,7 +162,7 @@ def test_kept_states_take_the_memory_that_is_planned(tmp_path: Path):
     card, _ = model.subject.make().describe(tmp_path, ModelId("tiny/model"))
     on_gpu = Offload((DeviceLayers("CUDA0", model.layers),))
     planned = [
-        LlamaNeeds(card, 128, 4, 8, "f32", 4, tokens).by_device(0, model.layers, on_gpu, node_card("a"))[-1][1].total
+        OffloadNeeds(card, 128, 4, 8, "f32", 4, tokens).by_device(0, model.layers, on_gpu, node_card("a"))[-1][1].total
         for tokens in (0, 3)
     ]
     taken = [each.stages[0].read_memory().active for each in (Pipeline(model, ()), with_rollback_states(model, ()))]

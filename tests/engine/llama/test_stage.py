@@ -17,7 +17,7 @@ from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
-from meshinfer.planning.capacity.llama_memory import ARITHMETIC, LlamaNeeds
+from meshinfer.planning.capacity.offload_memory import ARITHMETIC, OffloadNeeds
 from meshinfer.topology.placement import NO_OFFLOAD
 from meshinfer.wire.records import OpenSession, PromptOutline
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
@@ -74,7 +74,7 @@ def test_more_conversations_than_sequence_ids_stay_cached(model: Model, monkeypa
 @quick_for("dense")
 def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", 0)
-    monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 20_000)  # pyright: ignore[reportUnknownLambdaType]
+    monkeypatch.setattr(llama_stage, "host_cache_bytes", lambda _: 20_000)  # pyright: ignore[reportUnknownLambdaType]
     pipeline, prompts = Pipeline(model, (2,), snapshots=1), [prompt_of(seed, 36) for seed in range(6)]
     for number, prompt in enumerate(prompts, 1):
         pipeline.run(wanted(number, prompt, 2, GREEDY))
@@ -145,7 +145,7 @@ def test_recurrent_states_roll_back_without_a_copy(
 @quick_for("state")
 def test_a_stage_takes_the_memory_that_is_planned(model: Model):
     card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
-    needs = LlamaNeeds(card, 4096, 4, 8, "f32", snapshots=4)
+    needs = OffloadNeeds(card, 4096, 4, 8, "f32", snapshots=4)
     for stage, (start, end) in zip(Pipeline(model, (2,), context=4096).stages, [(0, 2), (2, 6)], strict=True):
         most = stage.read_memory().active + (stage.sessions.bytes_beside_pool or 0) + stage.sessions.snapshot_bytes
         assert most == pytest.approx(needs.on_cpu(start, end, NO_OFFLOAD).total, abs=4 * MIB)
@@ -184,7 +184,7 @@ def test_smaller_kv_formats_take_less_memory_and_give_the_same_first_token(model
 def test_a_model_that_does_not_suit_8_bits_is_served(recipe: str, keys: dict[str, int], used: str, tmp_path: Path):
     model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path, layers=6, keys=keys))
     card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
-    assert LlamaNeeds(card, 128, 4, 8, "q8").kv_format == used
+    assert OffloadNeeds(card, 128, 4, 8, "q8").kv_format == used
     pipeline = Pipeline(model, (2,))
     pipeline.rebind(kv_cache="q8")
     assert pipeline.run(wanted(1, PROMPT, 1, GREEDY)) == [model.greedy(PROMPT, 1)]
@@ -195,7 +195,7 @@ def test_a_second_copy_of_a_tied_embedding_is_planned(recipe: str, start: int, t
     """CPUs repack a head in Q4_0. Gemma 2 has no head of its own, so its last stage loads the embedding too."""
     write_gguf_model(recipe, tmp_path, layers=4, tied=True, weight_type="Q4_0")
     card, _ = llama_subject(recipe).make().describe(tmp_path, ModelId("tiny/model"))
-    needs, embedding = LlamaNeeds(card, 128, 4, 8, "f16"), card.embedding.resident(ARITHMETIC)
+    needs, embedding = OffloadNeeds(card, 128, 4, 8, "f16"), card.embedding.resident(ARITHMETIC)
     with closing(load_range(tmp_path, start, 4)) as layers:
         assert needs.on_cpu(start, 4, NO_OFFLOAD).weights == layers.weight_bytes + embedding
     assert needs.in_ram_anyway(start, 4).weights == embedding
@@ -247,7 +247,7 @@ def converse(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch, **options
 def test_conversations_in_a_small_pool_get_the_right_tokens(model: Model, seed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(llama_stage, "CACHED_SEQUENCES", seed % 2)
     if seed % 3 == 0:
-        monkeypatch.setattr(llama_stage, "llama_host_bytes", lambda _: 0)  # pyright: ignore[reportUnknownLambdaType]
+        monkeypatch.setattr(llama_stage, "host_cache_bytes", lambda _: 0)  # pyright: ignore[reportUnknownLambdaType]
     converse(model, seed, monkeypatch, cuts=(2,))
 
 

@@ -13,7 +13,7 @@ from meshinfer.planning.capacity.fallbacks import (
     search_with_fallbacks,
     with_last_resorts,
 )
-from meshinfer.planning.devices.engines import BOTH, MLX_ALONE
+from meshinfer.planning.devices.engines import BOTH, DEFAULT_ALONE
 from meshinfer.planning.model_card import MtpCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.planner import plan_for, validate_placement
@@ -62,7 +62,7 @@ def test_another_engine_comes_before_the_disk_and_the_permitted_disk_before_8_bi
     experts = gguf_model(4, 2048, 768, experts=8, used=2)
     query = PlanQuery(mesh(macbook()), experts, Workload(), with_last_resorts(Constraints(disk_experts="last")))
     tried = [(each.constraints.kv_cache, each.constraints.disk_experts, each.engines) for each in variants_of(query)]
-    assert [*dict.fromkeys(tried)] == [*product(["", "q8"], ["last", "now"], [MLX_ALONE, BOTH])]
+    assert [*dict.fromkeys(tried)] == [*product(["", "q8"], ["last", "now"], [DEFAULT_ALONE, BOTH])]
 
 
 @pytest.mark.parametrize("constraints", [Constraints(), with_last_resorts(Constraints(kv_cache="f16"))])

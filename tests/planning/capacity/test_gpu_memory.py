@@ -39,7 +39,7 @@ from meshinfer.system.hardware.memory import peak_resident_bytes, resident_bytes
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
-from meshinfer.topology.devices import Device
+from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.graph import Topology
 from meshinfer.wire.codec import decode, encode
 from tests.tools.machine_cards import with_llama
@@ -227,7 +227,7 @@ def macs_for(card: ModelCard, count: int, offered_bytes: int) -> list[NodeCard]:
         "extras": ("vlm",),
     }
     nodes = [node_card(f"mac{number}", offered_bytes, **common) for number in range(count)]
-    metal = Device("MTL0", "Apple M3", "Metal", offered_bytes * 10 // 9, shares_ram=True)
+    metal = EngineDevice("MTL0", "Apple M3", "Metal", offered_bytes * 10 // 9, shares_ram=True)
     return [with_llama(node, metal) for node in nodes] if card.on_engine("llama") else nodes
 
 

@@ -15,7 +15,7 @@ from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.extras.simulator.cards import model_card, node_card
 from meshinfer.placement.leasing import refusal_error
-from meshinfer.planning.capacity.llama_memory import LlamaNeeds
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.costs.chunks import chunk_cost
 from meshinfer.planning.costs.measured import UNMEASURED_WITHOUT_KERNELS
@@ -33,7 +33,7 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import BackupReport, ModelFault, NodeCard
-from meshinfer.topology.devices import Device, MemoryPool
+from meshinfer.topology.devices import EngineDevice, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from tests.planning.planning_cases import mesh
 from tests.tools.machine_cards import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
@@ -91,7 +91,7 @@ def test_several_gpus_are_used_from_the_fastest_on_and_only_if_needed():
 
 
 def test_a_gpu_that_is_slower_than_the_cpu_stays_unused():
-    integrated = Device("Vulkan0", "UHD", "Vulkan", 6 * GIB, shares_ram=True, speeds=speeds(3, 20))
+    integrated = EngineDevice("Vulkan0", "UHD", "Vulkan", 6 * GIB, shares_ram=True, speeds=speeds(3, 20))
     assert seats(SMALL, with_llama(replace(LAPTOP, memory_usable_bytes=7 * GIB), *LAPTOP.devices, integrated)) == {
         "laptop": "llama.cpp on CPU"
     }
@@ -206,7 +206,7 @@ def test_impossible_wishes_get_one_sentence_with_the_remedy():
 
 
 def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
-    cuda = Device("CUDA0", "RTX", "CUDA", 12 * GIB, shares_ram=False, speeds=speeds(350, 12_000))
+    cuda = EngineDevice("CUDA0", "RTX", "CUDA", 12 * GIB, shares_ram=False, speeds=speeds(350, 12_000))
     ram = replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM")
     main = node_card("main", 11 * GIB, platform="Linux", speeds=speeds(350, 12_000, "q4g32"))
     main = replace(with_llama(main, ram, cuda), pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
@@ -222,7 +222,7 @@ def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
 
 def on_a_gpu(platform: str, name: str = "gpu") -> NodeCard:
     """24 GB, with equal speeds of dense layers in both engines."""
-    device = Device("GPU0", "RTX", "CUDA", 24 * GIB, shares_ram=False, speeds=speeds(900, 70_000))
+    device = EngineDevice("GPU0", "RTX", "CUDA", 24 * GIB, shares_ram=False, speeds=speeds(900, 70_000))
     more: dict[str, Any] = {"fails_over_to_disk": True, "disk_read_bytes_per_second": 3e9}
     node = node_card(name, 23 * GIB, platform=platform, speeds=speeds(900, 70_000, "q4g32"), **more)
     node = with_llama(node, replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM"), device)
@@ -367,7 +367,7 @@ def random_machine(rng: Random, name: str) -> NodeCard:
         gpu(index, rng.choice((2, 4, 6)) * GIB, speeds(rng.uniform(20, 400), 5000)) for index in range(rng.randrange(3))
     ]
     if rng.random() < 0.3:
-        gpus.append(Device("Vulkan9", "", "Vulkan", ram // 2, shares_ram=True, speeds=speeds(memory, 900)))
+        gpus.append(EngineDevice("Vulkan9", "", "Vulkan", ram // 2, shares_ram=True, speeds=speeds(memory, 900)))
     return with_llama(node, cpu(ram, speeds(memory * rng.uniform(0.5, 2), 300)), *gpus) if rng.random() < 0.8 else node
 
 
@@ -384,7 +384,7 @@ def test_every_offload_that_is_said_to_fit_does():
         node, card = random_machine(rng, "ada"), random_model(rng)
         earlier = tuple(tuple(range(layer)) for layer in range(card.layer_count))
         card = replace(card, engines=(EngineCard("llama", placeholders=rng.choice(((), earlier))),))
-        needs = LlamaNeeds(card, 16_384, 2, 512, "f16")
+        needs = OffloadNeeds(card, 16_384, 2, 512, "f16")
         offloads = Offloads(needs, node, allows_disk=True)
         start, end = sorted(rng.sample(range(card.layer_count + 1), 2))
         for offload in offloads.fitting(start, end):

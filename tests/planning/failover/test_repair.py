@@ -44,7 +44,7 @@ def test_placement_stays_the_same_if_no_seat_is_lost(names: str) -> None:
 def test_next_epoch_of_a_ring_has_direct_channels() -> None:
     seats = tuple(Seat(NodeId(name), 0, 12, rank, 2) for rank, name in enumerate("ab"))
     old = Placement(MODEL_ID, MODEL_DIGEST, 12, "tensor", RING, 256, 1, seats)
-    nodes = [replace(card, mlx_channels=(RING,)) for card in mesh(*"ab").nodes]
+    nodes = [replace(card, engine_channels=(RING,)) for card in mesh(*"ab").nodes]
     found = repairs(old, [], Topology.of(nodes, mesh(*"ab").links), replace(CARD, tensor_degrees=(2,)))
     assert [plan.placement for plan in found] == [replace(old, channel=DIRECT)]
 

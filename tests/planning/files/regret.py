@@ -27,7 +27,7 @@ from meshinfer.planning.files.model_form import ModelForm
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints
 from meshinfer.topology.card import HeldModel, NodeCard
-from meshinfer.topology.devices import RAM_POOL, Device, MemoryPool
+from meshinfer.topology.devices import RAM_POOL, EngineDevice, MemoryPool
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from tests.tools.machine_cards import cpu, gpu, speeds, with_llama, without_llama
@@ -63,10 +63,10 @@ def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
     if system == "Mac":
         metal, limit = speeds(rate := random.choice([60, 95, 200, 380]), 30 * rate), ram * 2 // 3
         node = replace(node, platform="Darwin", memory_usable_bytes=min(usable, limit * 9 // 10), speeds=metal)
-        node = with_llama(node, processor, Device("MTL0", "", "Metal", limit, shares_ram=True, speeds=metal))
+        node = with_llama(node, processor, EngineDevice("MTL0", "", "Metal", limit, shares_ram=True, speeds=metal))
     elif device == "CUDA":
         node = replace(node, memory_total_bytes=vram, memory_usable_bytes=vram * 9 // 10, speeds=discrete)
-        devices = replace(processor, pool=RAM_POOL), Device("CUDA0", "", "CUDA", vram, False, speeds=discrete)
+        devices = replace(processor, pool=RAM_POOL), EngineDevice("CUDA0", "", "CUDA", vram, False, speeds=discrete)
         node = replace(with_llama(node, *devices), pools=(MemoryPool(RAM_POOL, ram, usable),), idle_ram_bytes=usable)
     else:
         has_kernels = system == "Linux"
@@ -74,7 +74,7 @@ def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
         integrated = speeds(ram_gb * random.uniform(0.9, 1.4), gflops * random.uniform(2, 6))
         gpus = {
             "GPU": [gpu(0, vram, discrete)],
-            "iGPU": [Device("Vulkan0", "", "Vulkan", ram * 3 // 4, True, speeds=integrated)],
+            "iGPU": [EngineDevice("Vulkan0", "", "Vulkan", ram * 3 // 4, True, speeds=integrated)],
         }
         node = replace(node, computes_float32=True, keeps_weights=has_kernels, speeds=mlx)
         node = with_llama(node, processor, *gpus.get(device, ()))

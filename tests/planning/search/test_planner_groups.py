@@ -110,7 +110,7 @@ def test_nodes_that_compute_differently_form_no_tensor_group():
 
 
 def ring_card(name: str, **more) -> NodeCard:
-    return rank_card(name, **{"computes_float32": True, "keeps_weights": True, "mlx_channels": (RING,), **more})
+    return rank_card(name, **{"computes_float32": True, "keeps_weights": True, "engine_channels": (RING,), **more})
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_pipeline_uses_the_ring_only_on_request():
         DIRECT
     }
     over_ring = Constraints(strategy="pipeline", channel=RING)
-    assert not plan(mesh(*nodes.nodes, ring_card("cam", mlx_channels=())), LARGE, SMALL, over_ring).declined
+    assert not plan(mesh(*nodes.nodes, ring_card("cam", engine_channels=())), LARGE, SMALL, over_ring).declined
     (best,) = plan(nodes, LARGE, SMALL, over_ring).plans
     assert (best.placement.strategy, best.placement.channel, len(best.placement.seats)) == ("pipeline", RING, 2)
     assert "NOT ENCRYPTED: its nodes" in best.reason
@@ -192,7 +192,7 @@ def test_too_few_nodes_for_a_tensor_group_are_named_for_every_channel():
     ],
 )
 def test_channels_are_refused_with_the_reason(channel, strategy, words: str):
-    nodes = mesh(ring_card("ada"), ring_card("bea", mlx_channels=()))
+    nodes = mesh(ring_card("ada"), ring_card("bea", engine_channels=()))
     preview = plan(nodes, LARGE, SMALL, Constraints(channel=channel, strategy=strategy))
     assert not preview.plans
     assert words in preview.refusals[0].explanation

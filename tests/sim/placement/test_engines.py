@@ -15,7 +15,7 @@ from meshinfer.base.units import GIB, MIB
 from meshinfer.extras.simulator.cards import model_card
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.extras.simulator.witness import SPEED
-from meshinfer.planning.capacity.llama_memory import GPU_CONTEXT_BYTES
+from meshinfer.planning.capacity.offload_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.capacity.room import AMPLE_TOKENS
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.planning.workload import Constraints, Workload

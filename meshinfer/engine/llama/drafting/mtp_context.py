@@ -23,7 +23,7 @@ from meshinfer.engine.llama.pending_array import Floats
 from meshinfer.engine.llama.range_context import TokenBatch
 from meshinfer.models.formats.gguf import GgufTensor
 from meshinfer.models.formats.gguf_mtp import own_mixer
-from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS, MTP_TOKENS
+from meshinfer.planning.capacity.offload_memory import MTP_CHUNK_TOKENS, MTP_TOKENS
 from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_SESSIONS
 
 _NONE, _SET_ROWS = map(ggml.op_number, ("NONE", "SET_ROWS"))

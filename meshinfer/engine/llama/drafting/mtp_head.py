@@ -19,7 +19,7 @@ from meshinfer.engine.interface import Array, DraftRequest, Sample
 from meshinfer.engine.llama.drafting.mtp_context import Entries, MtpContext
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.pending_array import Floats
-from meshinfer.planning.capacity.llama_memory import MTP_CHUNK_TOKENS
+from meshinfer.planning.capacity.offload_memory import MTP_CHUNK_TOKENS
 from meshinfer.planning.model_card import MTP_SESSIONS, MTP_SHARED_WINDOW_TOKENS, MTP_WINDOW_TOKENS
 
 _GPU_WIDTH = 4

@@ -34,7 +34,7 @@ from meshinfer.engine.llama.loading.cuts import (
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, GgufValueType
 from meshinfer.models.formats.gguf_mtp import head_tensors
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
-from meshinfer.planning.capacity.llama_memory import ALWAYS_TIED
+from meshinfer.planning.capacity.offload_memory import ALWAYS_TIED
 
 ENTRY, EXIT = "entry", "exit"
 """Special node names for the input of the slice's first layer and the output of its last layer."""

@@ -32,7 +32,7 @@ from meshinfer.planning.model_card import (
 from meshinfer.planning.plan import PoolMemory, SeatMemory
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, Device
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, EngineDevice
 from meshinfer.topology.kv_format import GROUP, KvFormat, stored_bytes_per_element
 from meshinfer.topology.placement import LLAMA_ENGINE, Offload
 
@@ -61,17 +61,17 @@ _REPACKED_KINDS = frozenset({"q2_k", "q4_0", "q4_k", "iq4_nl", "mxfp4_gguf"})
 _FLOAT_BYTES = 4
 
 
-def llama_host_bytes(pool_bytes: int) -> int:
+def host_cache_bytes(pool_bytes: int) -> int:
     """RAM to reserve for replay logs and idle conversations' saved KV caches, given the KV pool's size."""
     return max(32 * MIB, pool_bytes // 8)
 
 
-def llama_devices(node: NodeCard) -> tuple[Device, ...]:
+def llama_devices(node: NodeCard) -> tuple[EngineDevice, ...]:
     """The node's devices, or only its CPU if the node has not listed them yet."""
-    return node.devices or (Device(CPU_DEVICE, "", CPU_DEVICE, node.memory_total_bytes, shares_ram=True),)
+    return node.devices or (EngineDevice(CPU_DEVICE, "", CPU_DEVICE, node.memory_total_bytes, shares_ram=True),)
 
 
-def devices_for(node: NodeCard, card: ModelCard) -> tuple[Device, ...]:
+def devices_for(node: NodeCard, card: ModelCard) -> tuple[EngineDevice, ...]:
     """The node's devices, without the GPUs that compute this model wrongly."""
     return tuple(each for each in llama_devices(node) if not node.avoids(card.digest, each.device_id))
 
@@ -81,7 +81,7 @@ def ram_pool(node: NodeCard) -> str | None:
     return next((each.pool for each in llama_devices(node) if each.is_cpu), None)
 
 
-def llama_kv_format(card: ModelCard, wanted: KvFormat) -> KvFormat:
+def offload_kv_format(card: ModelCard, wanted: KvFormat) -> KvFormat:
     """The KV cache format that llama.cpp uses when `wanted` is requested.
 
     8 bits need a head size that is a multiple of the quantisation group, and flash attention, which llama.cpp lacks for
@@ -106,7 +106,7 @@ class DeviceBytes:
         return self.weights + self.cache + self.activations + self.overhead
 
 
-class LlamaNeeds:
+class OffloadNeeds:
     """The memory that llama.cpp needs for any layer range of a model, at a fixed KV pool size."""
 
     def __init__(
@@ -120,7 +120,7 @@ class LlamaNeeds:
         rollback_tokens: int = 0,
     ) -> None:
         self.card, self._rollback_tokens = card, rollback_tokens
-        self.kv_format: KvFormat = llama_kv_format(card, kv_format)
+        self.kv_format: KvFormat = offload_kv_format(card, kv_format)
         self._snapshots, self._chunk = snapshots, card.step_tokens(prefill_chunk_tokens)
         engine = card.on_engine(LLAMA_ENGINE)
         # For some models, llama.cpp allocates a full-size KV cache per sequence. These models run one session at a
@@ -168,7 +168,7 @@ class LlamaNeeds:
         """Memory for the draft model and vision encoder. Only the first stage holds them, on its last device."""
         if (draft := card.draft) is not None:
             tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
-            needs = LlamaNeeds(replace(without_mtp(draft), vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
+            needs = OffloadNeeds(replace(without_mtp(draft), vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
             self._first = needs.on_cpu(0, draft.layer_count, Offload())
         if (vision := card.vision) is not None:
             weights, activations = self._first.weights + _stored(vision.weights), self._first.activations
@@ -222,7 +222,9 @@ class LlamaNeeds:
         is_part = 0 < end - start < self.card.layer_count
         return self._placeholders[start] if is_part and start < len(self._placeholders) else (0, 0)
 
-    def beside_gpu_layers(self, start: int, end: int, gpu: Device, *, is_last: bool, has_cpu_work: bool) -> DeviceBytes:
+    def beside_gpu_layers(
+        self, start: int, end: int, gpu: EngineDevice, *, is_last: bool, has_cpu_work: bool
+    ) -> DeviceBytes:
         """The memory that a seat with layers `[start, end)` needs on a GPU, excluding the layers themselves.
 
         With `has_cpu_work` this includes a staging buffer, because llama.cpp copies the CPU's weights to a GPU during
@@ -238,7 +240,7 @@ class LlamaNeeds:
         """The RAM that the seat needs regardless of which devices hold its layers."""
         card = self.card
         weights = self._every_stage + (self._embedding if self._has_embedding(start, end) else 0)
-        cache = llama_host_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
+        cache = host_cache_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
         cache += self._mtp_host_bytes if end == card.layer_count else 0
         logits = 1 if start == 0 else LAST_STAGE_LOGITS if end == card.layer_count else 0
         return DeviceBytes(weights, cache, self._compute + logits * self._logits)
@@ -258,15 +260,17 @@ class LlamaNeeds:
             base.activations + ends.activations,
         )
 
-    def by_device(self, start: int, end: int, offload: Offload, node: NodeCard) -> list[tuple[Device, DeviceBytes]]:
+    def by_device(
+        self, start: int, end: int, offload: Offload, node: NodeCard
+    ) -> list[tuple[EngineDevice, DeviceBytes]]:
         """Return the seat's memory use on each device.
 
         If `offload` lists a device that the node lacks, that device is treated as having no memory.
         """
         devices = {each.device_id: each for each in llama_devices(node)}
 
-        def device(device_id: str) -> Device:
-            return devices.get(device_id) or Device(device_id, device_id, "", 0, shares_ram=False, pool=device_id)
+        def device(device_id: str) -> EngineDevice:
+            return devices.get(device_id) or EngineDevice(device_id, device_id, "", 0, shares_ram=False, pool=device_id)
 
         if self.card.embedder:
             gpus = [device(each.device_id) for each in offload.gpus[:1]]
@@ -289,13 +293,13 @@ class LlamaNeeds:
         return found
 
     def _embedder_by_device(
-        self, embedder: EmbedderCard, cpu: Device | None, gpus: Sequence[Device]
-    ) -> list[tuple[Device, DeviceBytes]]:
+        self, embedder: EmbedderCard, cpu: EngineDevice | None, gpus: Sequence[EngineDevice]
+    ) -> list[tuple[EngineDevice, DeviceBytes]]:
         """An embedding model's memory by device. It runs on one device, but its token embeddings stay in RAM."""
         card = self.card
         whole = DeviceBytes(card.weight_bytes(0, card.layer_count, ARITHMETIC), activations=embedder.working_bytes)
         if not gpus:
-            return [(cpu or Device(CPU_DEVICE, "", "", 0, shares_ram=True, pool=CPU_DEVICE), whole)]
+            return [(cpu or EngineDevice(CPU_DEVICE, "", "", 0, shares_ram=True, pool=CPU_DEVICE), whole)]
         (gpu,), embedding = gpus, _stored(card.embedding)
         context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else GPU_CONTEXT_BYTES
         in_ram = [(cpu, DeviceBytes(embedding))] if cpu else []
