@@ -61,7 +61,9 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.system import agent_process
 from meshinfer.system.agent_process import AgentProcessError, RunningAgent
 from meshinfer.system.hardware.nvidia import cuda_build
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
+from meshinfer.topology.devices import listed, main_device
 from meshinfer.topology.graph import Topology
 from meshinfer.transport.mesh_key import new_join_code
 from meshinfer.wire.messages import ModelInfo
@@ -173,14 +175,14 @@ class Stage:
 def nodes_needed(card: ModelCard, memory_bytes: int, workload: Workload) -> int:
     """How many of three nodes with this memory the planner uses; 0 if three do not suffice."""
     held = HeldModel(card.model_id, card.digest, 0)
+    arithmetic = Arithmetic.of(sys.platform != "darwin", built_library() is not None)  # float32 where there is no GPU
     nodes = [
         NodeCard(
             node_id=NodeId(name), incarnation=1, version=1, name=name, agent_version="", addresses=(), api_url="",
-            platform="", accelerator="", cpu_cores=1, memory_total_bytes=memory_bytes,
+            platform="", cpu_cores=1, memory_total_bytes=memory_bytes,
             memory_usable_bytes=memory_bytes, memory_promised_bytes=0,
             runner_overhead_bytes=Settings().runner_overhead_bytes,
-            # The engine computes in float32 where it has no GPU.
-            computes_float32=sys.platform != "darwin", keeps_weights=built_library() is not None, load=0.0, models=(held,),
+            devices=listed([main_device("", arithmetic, "")]), load=0.0, models=(held,),
             )
         for name in NAMES
     ]  # fmt: skip

@@ -30,6 +30,7 @@ from meshinfer.system.files import stamp_of
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.topology.card import HeldModel, HeldPart, ModelVersion, NodeCard, TransferReport
+from meshinfer.topology.devices import listed
 from meshinfer.topology.graph import quantise
 
 log = logging.getLogger(__name__)
@@ -59,15 +60,12 @@ def first_card(
         addresses=(),
         api_url="",
         platform=machine.platform,
-        accelerator=machine.accelerator,
+        devices=listed([machine.main_device]),
         cpu_cores=machine.cpu_cores,
         memory_total_bytes=machine.memory_total_bytes,
         memory_usable_bytes=machine.memory_usable_bytes,
         memory_promised_bytes=0,
         runner_overhead_bytes=settings.runner_overhead_bytes,
-        computes_float32=machine.computes_float32,
-        keeps_weights=machine.keeps_weights,
-        compute_capability=machine.compute_capability,
         prefill_chunk_tokens=min(settings.prefill_chunk_tokens, 65536),
         extras=installed_extras(),
         engines=settings.offered_engines(installed_extras()),

@@ -274,7 +274,7 @@ def kv_choice(text: str) -> str:
 
 
 def engine_choice(text: str) -> str:
-    from meshinfer.topology.placement import parse_engine_choice  # noqa: PLC0415 - loads msgspec, which `--help` avoids
+    from meshinfer.topology.engines import parse_engine_choice  # noqa: PLC0415 - loads msgspec, which `--help` avoids
 
     try:
         return parse_engine_choice(text) or "auto"

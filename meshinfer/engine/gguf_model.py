@@ -38,7 +38,7 @@ from meshinfer.planning.model_card import EngineCard, ModelCard
 from meshinfer.text.gguf.files import write_text_files
 from meshinfer.text.gguf.llama_tokenizer import check_vocabulary
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 
 _VISION = ("v.", "vision_tower.", "model.vision_tower.")
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from meshinfer.base.errors import BadInput
-from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence

@@ -95,7 +95,7 @@ class DiskFailovers:
         search = loss.search(self._node.settings.prefill_chunk_tokens)
         # Cache the longest context: finding it takes about ten plans, and every request needs it.
         nodes = [(each.node_id, free_for(each, search.card), each.models, each.parts) for each in search.left.nodes]
-        speeds = [(each.speeds, each.devices, each.disk_read_bytes_per_second) for each in search.left.nodes]
+        speeds = [(each.devices, each.disk_read_bytes_per_second) for each in search.left.nodes]
         key = search.old, search.unfit, loss.away, nodes, speeds
         known_for, tokens = self._longest.get(model_id, (None, 0))
         if known_for != key:

@@ -44,6 +44,7 @@ from meshinfer.planning.plan import Failover
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.stored_cards import upgraded_card
 from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)
@@ -131,10 +132,10 @@ class NodeWaits:
         # An unreadable file is harmless: error messages then cannot name the absent nodes.
         stored = read_state(self._path, list[dict[str, Any]], is_msgpack=True) or []
         try:
-            for each in stored:  # cards that 0.9.0 or earlier stored have null in fields that now have a default
-                each["card"] = {name: value for name, value in each["card"].items() if value is not None}
+            for each in stored:
+                each["card"] = upgraded_card(each["card"])
             absences = msgspec.convert(stored, list[Absence])
-        except KeyError, AttributeError, msgspec.ValidationError:
+        except KeyError, AttributeError, TypeError, msgspec.ValidationError:
             return
         for each in absences:
             since = trio.current_time() - max(0.0, time.time() - each.since)

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
 _SOFTWARE = re.compile(r"llvmpipe|lavapipe|swiftshader|basic render", re.IGNORECASE)
@@ -62,7 +63,15 @@ def choose_devices(found: Sequence[FoundDevice], rules: DeviceRules) -> tuple[En
         pool = _pool(each, rules)
         if pool is not None and (pool == MAIN_POOL or not rules.is_further):
             devices.append(
-                EngineDevice(each.device_id, each.name, each.backend, each.total_bytes, _shares_ram(each), pool)
+                EngineDevice(
+                    each.device_id,
+                    each.name,
+                    each.backend,
+                    each.total_bytes,
+                    _shares_ram(each),
+                    pool,
+                    engine=LLAMA_ENGINE,
+                )
             )
     return tuple(devices[:MAX_DEVICES])
 

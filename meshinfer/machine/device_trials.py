@@ -27,7 +27,7 @@ from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
 
 log = logging.getLogger(__name__)
 

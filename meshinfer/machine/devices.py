@@ -41,7 +41,7 @@ from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.card_changes import CardChanges, CardUpdate
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice, MemoryPool
-from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
 log = logging.getLogger(__name__)
@@ -199,7 +199,7 @@ class NodeDevices:
     def withdraw(self) -> None:
         """Take the devices off the card until `run` is called again."""
         self._is_announced = False
-        self._ports.announce(devices=(), pools=())
+        self._ports.announce(devices=self._ports.card().with_devices(LLAMA_ENGINE, ()).devices, pools=())
 
     async def run(self) -> None:
         """Keep the card up to date with the installed llama.cpp build and the free memory, until cancelled."""
@@ -352,12 +352,12 @@ class NodeDevices:
         if not self._is_announced:
             return
         card = self._ports.card()
-        measured = {replace(each, speeds=()): each for each in card.devices}
+        measured = {replace(each, speeds=(), faults=(), capability=0.0): each for each in card.devices_of(LLAMA_ENGINE)}
         devices = tuple(measured.get(each, each) for each in self._devices())
         warnings = [*([] if card.main_node_id else self._mlx_warnings), *self._warnings.values()]
         fields: CardChanges = {
             "engines": self._settings.offered_engines((LLAMA,) if devices else ()),
-            "devices": devices,
+            "devices": card.with_devices(LLAMA_ENGINE, devices).devices,
             "pools": self._offered(),
             "device_faults": tuple(str(each)[:640] for each in warnings[:MAX_DEVICES]),
         }

@@ -42,6 +42,8 @@ from meshinfer.system.native.c_runtime import has_mlx_ring, runtime_advice
 from meshinfer.system.native.kernel_compiler import ARITHMETIC
 from meshinfer.system.network.rdma import has_rdma
 from meshinfer.system.processes import last_line
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.devices import EngineDevice, main_device
 from meshinfer.topology.placement import JACCL, RING, ChannelKind
 
 log = logging.getLogger(__name__)
@@ -102,6 +104,11 @@ class MachineFacts:
     compute_capability: float = 0.0
     idle_gpu_bytes: int | None = None
     """Memory of the largest GPU while no installed engine can use it. See `NodeCard.idle_gpu_bytes`."""
+
+    @property
+    def main_device(self) -> EngineDevice:
+        arithmetic = Arithmetic.of(self.computes_float32, self.keeps_weights)
+        return main_device(self.accelerator, arithmetic, self.platform, self.compute_capability)
 
 
 async def measure_machine(

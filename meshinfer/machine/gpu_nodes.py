@@ -34,8 +34,8 @@ from meshinfer.system.async_processes import kill_child, read_lines, send_messag
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.host import gpu_api
 from meshinfer.system.processes import DEVNULL, PIPE, SOCKET_ARGUMENT, MessageSocket, module_command
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.transport.addresses import format_address
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE
 from meshinfer.wire.large_values import pack, receive_value

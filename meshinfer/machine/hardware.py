@@ -36,14 +36,14 @@ from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.node.this_node import ThisNode
-from meshinfer.seats.device_faults import MAIN_GPU, DeviceBlame, RunnerFault, uses_device
+from meshinfer.seats.device_faults import DeviceBlame, RunnerFault, uses_device
 from meshinfer.seats.service import SeatService
 from meshinfer.system.async_processes import run_job
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.system.native import llama_kernels
-from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
-from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU, EngineDevice
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
 from meshinfer.wire.runner_control import NAN_REASON
 
 log = logging.getLogger(__name__)
@@ -139,10 +139,10 @@ class NodeHardware:
     def _identify(self, engine: str, device_id: str) -> TriedDevice | None:
         if engine == LLAMA_ENGINE:
             return self.devices.tried(device_id)
-        card = self._ports.this_node.own_card()
-        if card.is_cpu != (device_id == CPU_DEVICE):
+        main = self._ports.this_node.own_card().main_device
+        if main.device_id != device_id:
             return None
-        return TriedDevice(engine, CPU_DEVICE, card.accelerator, CPU_DEVICE) if card.is_cpu else mlx_device(self._gpu)
+        return TriedDevice(engine, CPU_DEVICE, main.name, CPU_DEVICE) if main.is_cpu else mlx_device(self._gpu)
 
     def _rules(self) -> DeviceRules:
         # Use only this node's GPU: the machine's other GPUs keep their own nodes when MLX falls back to the CPU.
@@ -223,16 +223,12 @@ class NodeHardware:
         self._announce(machine)
 
     def _announce(self, machine: MachineFacts) -> None:
-        self._machine = machine
-        self._ports.this_node.announce(
-            accelerator=machine.accelerator,
-            computes_float32=machine.computes_float32,
-            keeps_weights=machine.keeps_weights,
-            compute_capability=machine.compute_capability,
+        self._machine, node = machine, self._ports.this_node
+        node.announce(
+            devices=node.own_card().with_devices(DEFAULT_ENGINE, [machine.main_device]).devices,
             memory_total_bytes=machine.memory_total_bytes,
             memory_usable_bytes=machine.memory_usable_bytes,
             runner_overhead_bytes=settings_on(machine, self._settings).runner_overhead_bytes,
-            speeds=(),
         )
 
 

@@ -14,10 +14,12 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
@@ -32,12 +34,11 @@ from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.prefix_cache.privacy import CacheReport
-from meshinfer.seats.device_faults import MAIN_GPU
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.runners import SeatRunners
-from meshinfer.topology.card import MAX_MODEL_FAULTS, ModelFault
-from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU, MAX_MODEL_FAULTS, EngineDevice, ModelFault
+from meshinfer.topology.engines import profile_of
+from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.layer_check import CHECK_LAYERS, LM_HEAD, CheckOrder, CheckReply, CheckRequest, DeviceReport
 
@@ -59,6 +60,12 @@ _EXPLAINED_FAULTS = 6
 """How many GPU faults on this node's card include their cause and remedy. The rest name only the model and GPU."""
 
 
+class _Fault(NamedTuple):
+    engine: str
+    device_id: str
+    model_digest: str
+
+
 @dataclass(slots=True)
 class CheckPorts:
     """What `LayerChecks` needs from the machine. With the defaults, a node has no GPU."""
@@ -75,7 +82,7 @@ class CheckPorts:
 
 
 class LayerChecks:
-    """Checks that this node's GPUs compute each model correctly, and publishes failures as `NodeCard.model_faults`."""
+    """Checks that this node's GPUs compute each model correctly, and publishes failures as `DeviceUse.faults`."""
 
     def __init__(self, this_node: ThisNode, runners: SeatRunners, cache: CacheControl) -> None:
         self._this_node, self._runners, self._cache = this_node, runners, cache
@@ -90,7 +97,7 @@ class LayerChecks:
         """
         self._faults: list[ModelVerdict] = []
         """The failed GPU checks, as last read from the agent's home directory."""
-        self._in_force: set[ModelFault] = set()
+        self._in_force: set[_Fault] = set()
         """All failed GPU checks that concern a current device and a stored or placed model. The card may list fewer."""
         runners.before_load, runners.after_load = self._before_load, self._after_load
         this_node.transport.serve(CHECK_LAYERS, self._on_request)
@@ -136,15 +143,15 @@ class LayerChecks:
     async def _check_for_failover(self, placement: Placement, seat: Seat) -> bool:
         """Check every GPU of this node with another node's seat. Returns False if a check had to give way."""
         node, engine = self._this_node, placement.engine_of(seat)
-        gpus = (each.device_id for each in node.own_card().devices if each.device_id != CPU_DEVICE)
-        for device_id in dict.fromkeys((*gpus, MLX_GPU)) if node.settings.check_gpus else ():
-            device = self.ports.identify(engine, device_id)
+        gpus = [each for each in node.own_card().devices_of(engine) if not each.is_cpu]
+        for gpu in gpus if node.settings.check_gpus else ():
+            device = self.ports.identify(engine, gpu.device_id)
             if device and await self._is_unchecked(device, placement, seat):
                 card = (await node.model_cards.get(placement.model_id)).card
                 path = await node.seat_path(placement, placement.seats.index(seat), lambda _done, _total: None)
-                check = partial(self._check, device, self._order(placement, seat, device_id, path), placement)
-                layer_bytes = card.weight_bytes(seat.start, seat.end, node.own_card().arithmetic) // seat.layers
-                if not await self._check_if_room(check, [device_id], layer_bytes):
+                check = partial(self._check, device, self._order(placement, seat, gpu.device_id, path), placement)
+                layer_bytes = card.weight_bytes(seat.start, seat.end, gpu.arithmetic) // seat.layers
+                if not await self._check_if_room(check, [gpu], layer_bytes):
                     return False
         return True
 
@@ -181,20 +188,21 @@ class LayerChecks:
             elif not (verdict.fault or is_covered or placement.embedder):
                 check, gpus = (
                     partial(self._check, device, order, placement),
-                    [each.device_id for each in seat.offload.gpus],
+                    self._this_node.own_card().gpus_of(placement, seat),
                 )
                 while not await self._check_if_room(check, gpus, held.weight_bytes // seat.layers):
                     pass
 
-    async def _check_if_room(self, check: Callable[[], Awaitable[None]], gpus: Sequence[str], layer_bytes: int) -> bool:
+    async def _check_if_room(
+        self, check: Callable[[], Awaitable[None]], gpus: Sequence[EngineDevice], layer_bytes: int
+    ) -> bool:
         """Run `check` after a pause that lets waiting responses resume. Returns whether the check ran to its end.
 
         If responses may need the free memory of the `gpus`, it runs only while this node's runners are idle.
         """
         await trio.sleep(_LOOK_SECONDS)
         own = self._this_node.own_card()
-        pools = [gpu.pool for each in gpus if (gpu := own.device(each))]
-        free_bytes = min(map(own.free_bytes, pools), default=own.memory_free_bytes)
+        free_bytes = min((own.free_bytes(each.pool) for each in gpus), default=own.memory_free_bytes)
         has_room = free_bytes >= GIB + 2 * layer_bytes
 
         def may_run() -> bool:
@@ -322,22 +330,27 @@ class LayerChecks:
             held = {each.digest for card in cards for each in (*card.models, *card.parts, *card.rank_parts)}
             held |= {each.model_digest for card in cards for each in card.placements}
             current = {
-                ModelFault(each.model_digest, device_id, each.warning.what[:640], each.warning.do[:320]): each
+                _Fault(each.device.engine, device_id, each.model_digest): each
                 for each in self._faults
                 if each.model_digest in held
-                for device_id in [each.device.device_id if each.device.engine == LLAMA_ENGINE else MAIN_GPU]
+                for device_id in [each.device.device_id if profile_of(each.device.engine).offloads else MAIN_GPU]
                 if self.ports.identify(each.device.engine, device_id) == each.device
             }
-            faults = [*current][:MAX_MODEL_FAULTS]
-            faults[_EXPLAINED_FAULTS:] = (replace(each, what="", do="") for each in faults[_EXPLAINED_FAULTS:])
-            if tuple(faults) != node.own_card().model_faults:
-                node.announce(model_faults=tuple(faults))
+            faults = defaultdict[tuple[str, str], list[ModelFault]](list)
+            for index, (fault, each) in enumerate([*current.items()][:MAX_MODEL_FAULTS]):
+                texts = (each.warning.what[:640], each.warning.do[:320]) if index < _EXPLAINED_FAULTS else ()
+                faults[fault.engine, fault.device_id].append(ModelFault(fault.model_digest, *texts))
+            marked = node.own_card().with_each_device(
+                lambda it: replace(it, faults=(*faults[it.engine, it.device_id],))
+            )
+            if marked.devices != node.own_card().devices:
+                node.announce(devices=marked.devices)
             before, self._in_force = self._in_force, {*current}
             for fault, verdict in current.items():
                 if fault not in before:
                     await self._react(fault, verdict)
 
-    async def _react(self, fault: ModelFault, verdict: ModelVerdict) -> None:
+    async def _react(self, fault: _Fault, verdict: ModelVerdict) -> None:
         log.warning("%s", verdict.warning)
         if verdict.may_have_spoilt:
             # Clear the prefix cache before failing the seats, or other stages would keep corrupt KV for the failover.

@@ -27,9 +27,11 @@ from meshinfer.system.hardware.memory import available_bytes
 from meshinfer.system.host import has_unified_memory
 from meshinfer.system.native import llama_kernels
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed, NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, EngineDevice
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Offload, Placement
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, DeviceUse, EngineDevice
+from meshinfer.topology.engines import DEFAULT_ENGINE, profile_of
+from meshinfer.topology.placement import Offload, Placement
+from meshinfer.topology.speed import KindSpeed
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -57,11 +59,11 @@ def node_probe(
     bytes that could be allocated. The default callback lowers the card's usable memory once.
     """
     settings, card, update_card = this_node.settings, this_node.own_card, this_node.update_card
-    arithmetic = card().arithmetic
+    main = card().main_device
 
     # Skip the allocation test on a GPU. It reports its own limit, which varies with other programs on CUDA and with
     # iogpu.wired_limit_mb on a Mac.
-    is_gpu = arithmetic is Arithmetic.AS_STORED
+    is_gpu = not main.is_cpu
     work = RunnerWork()
 
     def room() -> ProbeRoom:
@@ -84,12 +86,12 @@ def node_probe(
             wanted=_WantedKinds(this_node, store, parts, DEFAULT_ENGINE),
             at_work=lambda: not room().may_start,
             memory_to_try=memory_to_try,
-            publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
+            publish_speeds=partial(publish_speeds, this_node, main),
             publish_memory=(lambda _: None) if is_gpu else limit_memory or publish_memory,
-            running=partial(_running, this_node, seats, store, parts, ""),
-            fingerprint=partial(machine_fingerprint, card().accelerator, kernels),
+            running=partial(_running, this_node, seats, store, parts, main),
+            fingerprint=partial(machine_fingerprint, main.name, kernels),
             ask=ask_process,
-            arithmetic=arithmetic,
+            arithmetic=main.arithmetic,
             is_slowed=lambda: card().slowdown > 1,
             own_card=card,
             must_give_way=lambda: room().must_give_way,
@@ -119,18 +121,12 @@ def device_probe(
         # Ignore idle runners: a speed probe's weights on a discrete GPU take no RAM from them.
         return replace(_room(this_node, seats, work, device.device_id in card().gpus_in_use), has_runners=False)
 
-    def publish(speeds: tuple[KindSpeed, ...]) -> None:
-        listed = card().devices
-        devices = tuple(replace(each, speeds=speeds) if each.device_id == device.device_id else each for each in listed)
-        if devices != listed:
-            this_node.announce(devices=devices)
-
     def fingerprint() -> str:
         kernels = llama_kernels.tried_library() if device.is_cpu else None
         return machine_fingerprint(f"{device.name} {digest_hex(build.encode())}", str(kernels or ""))
 
     async def ask(question: ProbeQuestion) -> SpeedReport:
-        seconds = MEASURING_SECONDS / min(max(1, len(card().devices)), SHARING_DEVICES)
+        seconds = MEASURING_SECONDS / min(max(1, len(card().devices_of(device.engine))), SHARING_DEVICES)
         question = replace(question, device_id=device.device_id, seconds=seconds)
         with suppress(EngineFault):  # retry once, because a suspend can cause a fault
             return await ask_process(question)
@@ -146,25 +142,32 @@ def device_probe(
     return SpeedProbe(
         ProbePorts(
             home=this_node.settings.home,
-            wanted=_WantedKinds(this_node, store, parts, LLAMA_ENGINE),
+            wanted=_WantedKinds(this_node, store, parts, device.engine),
             at_work=lambda: not room().may_start,
             memory_to_try=lambda: 0,
-            publish_speeds=publish,
+            publish_speeds=partial(publish_speeds, this_node, device),
             publish_memory=lambda _: None,
-            running=partial(_running, this_node, seats, store, parts, device.device_id),
+            running=partial(_running, this_node, seats, store, parts, device),
             fingerprint=fingerprint,
             ask=ask,
-            arithmetic=Arithmetic.FLOAT32_OVER_STORED,
+            arithmetic=device.arithmetic,
             is_slowed=lambda: device.is_cpu and card().slowdown > 1,
             file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
-            # `own_card` lets the probe check its speeds for plausibility against the CPU's core count, as for MLX with
-            # the CPU kernels. A GPU's probe gets None, because the cores do not limit its speed.
-            own_card=(lambda: replace(card(), computes_float32=True, keeps_weights=True)) if device.is_cpu else None,
+            own_card=card if device.is_cpu else None,  # the cores do not limit a GPU's speed
+            device=device,
             must_give_way=lambda: room().must_give_way,
             load=lambda: card().load,
         ),
         seats.runners.probe_gate,
     )
+
+
+def publish_speeds(this_node: ThisNode, device: DeviceUse, speeds: tuple[KindSpeed, ...]) -> None:
+    """Put a device's speeds on this node's card, if the device is listed there."""
+    card, key = this_node.own_card(), (device.engine, device.device_id)
+    measured = card.with_each_device(lambda it: replace(it, speeds=speeds) if (it.engine, it.device_id) == key else it)
+    if measured.devices != card.devices:
+        this_node.announce(devices=measured.devices)
 
 
 class _WantedKinds:
@@ -184,10 +187,10 @@ class _WantedKinds:
         if self._engine not in own.engines:
             return {}
         others = [other for other in self._node.mesh.topology().nodes if other.node_id != own.node_id]
-        speeds = [source.speeds for other in others for source in (other, *other.devices)]
-        inputs = own.models, own.parts, own.rank_parts, own.placements, own.arithmetic, speeds
+        speeds = [source.speeds for other in others for source in other.devices_of(self._engine)]
+        inputs = own.models, own.parts, own.rank_parts, own.placements, own.main_device.arithmetic, speeds
         if inputs != self._inputs or now >= self._expires_at:
-            self._kinds = await trio.to_thread.run_sync(self._derive, others, own.arithmetic)
+            self._kinds = await trio.to_thread.run_sync(self._derive, others, own.main_device.arithmetic)
             self._inputs, self._expires_at = inputs, now + _KINDS_SECONDS
         return self._kinds
 
@@ -213,10 +216,10 @@ def _room(this_node: ThisNode, seats: SeatService, work: RunnerWork, is_device_t
 
 
 def _running(
-    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None, device_id: str
+    this_node: ThisNode, seats: SeatService, store: ModelStore, parts: PartStore | None, device: DeviceUse
 ) -> Mapping[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]]:
-    """Return the runners whose step times measure one llama.cpp device, or MLX if `device_id` is empty."""
-    card = this_node.own_card()
+    """Return the runners whose step times measure one engine's speed on one device."""
+    card, device_id = this_node.own_card(), device.device_id if profile_of(device.engine).offloads else ""
     placements = {placement.placement_id: placement for placement in card.placements}
     held = {SeatKey(seat.instance_id, seat.epoch, seat.seat_index): seat.placement_id for seat in card.seats}
     found: dict[SeatKey, tuple[Heartbeat, Placement, ModelCard | None]] = {}
@@ -234,7 +237,7 @@ def only_device(placement: Placement, seat_index: int) -> str | None:
     The result is None if the speed depends on several devices or on the disk.
     """
     seat = placement.seats[seat_index]
-    if placement.engine_of(seat) != LLAMA_ENGINE:
+    if not placement.profile_of(seat).offloads:
         return None if seat.offload.expert_slots else ""
     match seat.offload:
         case Offload((), _, 0):

@@ -28,10 +28,11 @@ from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.machine.throttling import GREATEST_FACTOR, NEWS_RATIO
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import DeviceUse
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.graph import quantise
-from meshinfer.topology.placement import DEFAULT_ENGINE
-from meshinfer.topology.speed import SLOW_MODELS_LIMIT, NodeSpeed, Rate, SlowModel, engine_kind
+from meshinfer.topology.speed import SLOW_MODELS_LIMIT, KindSpeed, NodeSpeed, Rate, SlowModel, engine_kind
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind, SpeedReport, is_kind
 
 KINDS_LIMIT = 16
@@ -102,7 +103,7 @@ def wanted_kinds(
         shape = LayerShape.of(card)
         want(card.weight_kind, shape, shape.recurrences)
         want(card.head_kind, shape)
-    sources = others if is_mlx else (device for card in others for device in card.devices)
+    sources = (device for card in others for device in card.devices_of(engine))
     published = {(each.kind, _recurrences(each.speed)) for source in sources for each in source.speeds}
     for kind, recurrences in sorted(published) or ([] if wanted else [(USUAL_KIND if is_mlx else USUAL_GGUF_KIND, ())]):
         want(kind, LayerShape(), recurrences)
@@ -346,14 +347,16 @@ def is_disturbed(measured: MeasuredKind) -> bool:
     return measured.peak_load > DISTURBED_LOAD
 
 
-def without_load(measured: MeasuredKind, node: NodeCard) -> NodeSpeed:
+def without_load(measured: MeasuredKind, node: NodeCard, device: DeviceUse) -> NodeSpeed:
     """Remove other programs' load from a measured speed, because planners apply it again as `node.slowdown`.
 
     At most the present load is removed, so a prediction is never faster than the measurement.
     """
-    if not node.keeps_weights:  # without the CPU kernels, the probe measures CPU time, which excludes the load
+    if (
+        not device.arithmetic.has_kernels
+    ):  # without the CPU kernels, the probe measures CPU time, which excludes the load
         return measured.speed
-    return measured.speed.slower(1 / replace(node, load=min(node.load, measured.included_load)).slowdown)
+    return measured.speed.slower(1 / replace(node, load=min(node.load, measured.included_load)).slowdown_of(device))
 
 
 def _recurrences(speed: NodeSpeed) -> tuple[str, ...]:

@@ -46,9 +46,10 @@ from meshinfer.seats.held_seat import SeatKey
 from meshinfer.seats.probe_gate import ProbeGate
 from meshinfer.system.files import write_atomically
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.placement import Placement, Seat
-from meshinfer.topology.speed import NodeSpeed, engine_kind, is_plausible
+from meshinfer.topology.speed import KindSpeed, NodeSpeed, engine_kind, is_plausible
 from meshinfer.wire.runner_control import Heartbeat
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
@@ -107,6 +108,8 @@ class ProbePorts:
     """Whether the node's card says that other programs slow down the engine."""
     own_card: Callable[[], NodeCard] | None = None
     """This node's card. Without it, speeds are not checked for plausibility, and throttling is not noticed."""
+    device: EngineDevice | None = None
+    """The device that is measured, if it is not the main device."""
     file_name: str = "speed.json"
     must_give_way: Callable[[], bool] | None = None
     """Returns whether a running probe must stop for the runners. Set only for probes that may start beside runners."""
@@ -223,6 +226,9 @@ class SpeedProbe:
                 raise MeshinferError(f"{rates[0]:.0f} GB/s and {rates[1]:.0f} GFLOP/s are implausible here")
         return report
 
+    def _device(self, node: NodeCard) -> EngineDevice:
+        return self._ports.device or node.main_device
+
     def _is_plausible(self, kind: str, speed: NodeSpeed) -> bool:
         own_card = self._ports.own_card
         return own_card is None or is_plausible(kind, speed, self._ports.arithmetic, own_card().cpu_cores)
@@ -270,10 +276,14 @@ class SpeedProbe:
             return
         start = book.by_kind[kind].speed if book.by_kind else UNMEASURED_NODE
         speed = observed_speed(
-            model_work(card, arithmetic), seat, heartbeat, start, lambda it: with_recurrences(it, (), node, card)[0]
+            model_work(card, arithmetic),
+            seat,
+            heartbeat,
+            start,
+            lambda it: with_recurrences(it, (), node, arithmetic, card)[0],
         )
         if speed and self._is_plausible(kind, speed):  # planners apply other programs' load themselves
-            self._observed[kind] = speed.slower(1 / node.slowdown) if node else speed
+            self._observed[kind] = speed.slower(1 / node.slowdown_of(self._device(node))) if node else speed
 
     def _notice_slow_model(self, book: SpeedBook, card: ModelCard, kind: str, ratio: float) -> None:
         """Record a step's ratio of measured to predicted time, and mark the model as slow if the ratio stays high."""
@@ -281,7 +291,7 @@ class SpeedProbe:
         if self._ports.is_slowed():  # divide out other programs' load, which planners apply themselves
             if own_card is None:
                 return
-            ratio /= own_card().slowdown
+            ratio /= own_card().slowdown_of(self._device(own_card()))
         factor = self._slow_models.observe(card.digest, ratio, is_known_slow=is_known)
         if factor is None:
             return
@@ -299,14 +309,15 @@ class SpeedProbe:
         if self._ports.own_card is None:
             return
         now, before = trio.current_time(), self._throttling.factor
-        node = replace(self._ports.own_card(), speeds=book.speeds(partial(self._calibrated, book)))
+        node = self._ports.own_card()
+        device = replace(self._device(node), speeds=book.speeds(partial(self._calibrated, book)))
         for key, (heartbeat, placement, card) in stepping.items():
             # A rank's steps include its waits for other nodes, which `placement.moves.group_delays` measures.
             if card is None or placement.seats[key.seat_index].ranks > 1:
                 continue
-            seat, rates = placement.seats[key.seat_index], node_rates(node, card)
+            seat, rates = placement.seats[key.seat_index], node_rates(node, card, device)
             alone = step_seconds(
-                card, seat.start, seat.end, rates.layers, rates.head, node.arithmetic, heartbeat.cache_bytes
+                card, seat.start, seat.end, rates.layers, rates.head, device.arithmetic, heartbeat.cache_bytes
             )
             # Compare with the slowest time that a healthy node could take: all sessions and runners run in turn.
             sessions = max(heartbeat.sessions, heartbeat.step_sessions)
@@ -328,7 +339,7 @@ class SpeedProbe:
         # Fill in missing recurrent layer speeds as a planner does, or the calibration factor would count their cost
         # twice.
         node = self._ports.own_card and self._ports.own_card()
-        speed, _ = with_recurrences(speed, [each.speed for each in known.values()], node, card)
+        speed, _ = with_recurrences(speed, [each.speed for each in known.values()], node, arithmetic, card)
         return step_seconds(
             card, seat.start, seat.end, speed, (head or layers).speed, arithmetic, heartbeat.cache_bytes
         )
@@ -349,7 +360,7 @@ class SpeedProbe:
         # Correct for other programs' load during the probe only if there is no calibration factor yet. That factor
         # comes from steps without such load, so it already includes the correction.
         if own_card is not None and known.included_load and self._calibration.factor(kind) == 1:
-            return without_load(known, own_card())
+            return without_load(known, own_card(), self._device(own_card()))
         return self._calibration.applied(kind, measured)
 
     def _corrected(self, book: SpeedBook, kind: str, measured: NodeSpeed) -> NodeSpeed:

@@ -30,9 +30,10 @@ from meshinfer.models.ollama_names import LATEST, models_named, ollama_id
 from meshinfer.models.sources.hub_address import repository_of
 from meshinfer.models.sources.quantisations import split_tag, typed_name, usual_tags, with_tag
 from meshinfer.models.store import ModelStore
-from meshinfer.planning.devices.engines import BOTH, DEFAULT_ALONE, LLAMA_ALONE
+from meshinfer.planning.devices.engines import DEFAULT_ALONE
 from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM, USUAL_BITS, ModelForm
 from meshinfer.planning.model_card import ModelCard
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
 
 NAMED_MODELS = 8
 """Maximum number of model names listed in an error message."""
@@ -103,7 +104,7 @@ def _forms_in(row: Mapping[str, Any]) -> tuple[ModelForm, ModelForm]:
             GGUF_FORM,
             ModelId(with_tag(*gguf["name"].split(":"))),
             gguf["size_bytes"],
-            BOTH if runs_on_mlx else LLAMA_ALONE,
+            (DEFAULT_ENGINE, LLAMA_ENGINE) if runs_on_mlx else (LLAMA_ENGINE,),
             "" if runs_on_mlx else LLAMA,
             active,
             splits=gguf.get("splits", VERDICTS[gguf["architecture"]] == "splits"),
@@ -123,7 +124,7 @@ def _choices_in(row: Mapping[str, Any]) -> tuple[ModelForm, ...]:
         model_id, active = ModelId(row["model_id"]), row.get("active_weights", 0)
         return (_described(ModelForm(MLX_FORM, model_id, row["size_bytes"], DEFAULT_ALONE, row["extra"], active)),)
     if "gguf" not in row:
-        return (_described(ModelForm(GGUF_FORM, ModelId(row["model_id"]), row["size_bytes"], LLAMA_ALONE, LLAMA)),)
+        return (_described(ModelForm(GGUF_FORM, ModelId(row["model_id"]), row["size_bytes"], (LLAMA_ENGINE,), LLAMA)),)
     mlx, gguf = FORMS[row["alias"]]
     variants: list[ModelForm] = []
     for each in sorted(row.get("variants", ()), key=lambda each: (-each["bits"], -each["size_bytes"])):
@@ -247,7 +248,7 @@ def name_for_mlx(text: str, held: Collection[str]) -> str:
     """
     forms = forms_named(text)
     is_open = len(forms) == 2 and text.strip().removesuffix(LATEST) not in held
-    return forms[0].model_id if is_open and forms[1].engines == LLAMA_ALONE else text
+    return forms[0].model_id if is_open and forms[1].engines == (LLAMA_ENGINE,) else text
 
 
 def instead_of(name: str, architecture: str, size_bytes: int) -> str:

@@ -402,7 +402,7 @@ def _effect(gain: float) -> str:
 def _refusal(name: str, size_bytes: int, topology: Topology) -> str:
     nodes = [node for node in topology.nodes if not node.takes_nothing]
     usable, text = _usable_bytes(topology), _too_large(f"{name} ({format_bytes(size_bytes)} and its context)", topology)
-    if hidden := [node.node_id for node in nodes if node.has_discrete_gpu and LLAMA not in node.extras]:
+    if hidden := [node.node_id for node in nodes if node.main_device.is_discrete and LLAMA not in node.extras]:
         text += f" (llama.cpp would add the RAM of {names(topology, hidden)})"
     most = usable + sum(node.idle_ram_bytes for node in nodes if node.node_id in hidden)
     sizes = {each: min(form.size_bytes for form in forms) for each, forms in FORMS.items() if each != name}

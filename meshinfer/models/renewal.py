@@ -45,7 +45,7 @@ from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.store import ModelStore
 from meshinfer.models.transfer.whole_files import cancellable
 from meshinfer.planning.model_card import ModelCard, VisionCard, reads_experts_from_disk
-from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from meshinfer.planning.files.expected_mesh import WIFI_BYTES_PER_SECOND, WIFI_R
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.reports.preview_texts import name, names
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.topology.devices import MAIN_POOL, EngineDevice
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 
@@ -91,14 +91,13 @@ class MoreMemory:
 
 def _offering(node: NodeCard, usable_bytes: int) -> NodeCard:
     """Return `node` with `usable_bytes` of memory. The CPU and Metal can use it all; other GPUs keep their limits."""
-    devices = (
-        replace(each, memory_bytes=max(each.memory_bytes, usable_bytes))
-        if each.pool == MAIN_POOL and (each.is_cpu or each.backend == "Metal")
-        else each
-        for each in node.devices
-    )
+
+    def raised(device: EngineDevice) -> EngineDevice:
+        follows = device.pool == MAIN_POOL and (device.is_cpu or device.backend == "Metal")
+        return replace(device, memory_bytes=max(device.memory_bytes, usable_bytes)) if follows else device
+
     total_bytes = max(node.memory_total_bytes, usable_bytes)
-    return replace(node, memory_usable_bytes=usable_bytes, memory_total_bytes=total_bytes, devices=tuple(devices))
+    return replace(node.with_each_device(raised), memory_usable_bytes=usable_bytes, memory_total_bytes=total_bytes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +140,7 @@ class FurtherLaptop:
         """Assume an idle copy of the fastest laptop that can run the model, with `usable_bytes` if that is set."""
 
         def rank(node: NodeCard) -> tuple[bool, float, int]:
-            speeds = (*node.speeds, *(speed for device in node.devices for speed in device.speeds))
+            speeds = (speed for device in node.engine_devices for speed in device.speeds)
             rate = max((each.speed.stream_bytes_per_second for each in speeds), default=0.0)
             return bool(engines_on(node, model)), rate, node.memory_usable_bytes
 

@@ -16,6 +16,7 @@ from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import BadInput
 from meshinfer.base.wire_ids import WireModelId
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.kv_format import KvFormat, stored_bytes_per_element
 from meshinfer.topology.speed import BLOCK_KINDS
 
@@ -262,11 +263,11 @@ class ModelCard:
 
     @property
     def engine_names(self) -> tuple[str, ...]:
-        return tuple(each.engine for each in self.engines) or ("mlx",)
+        return tuple(each.engine for each in self.engines) or (DEFAULT_ENGINE,)
 
     def on_engine(self, engine: str) -> EngineCard | None:
         """The model's `EngineCard` for `engine`, or None if that engine cannot run the model."""
-        listed = self.engines or (EngineCard("mlx", self.cut_points),)
+        listed = self.engines or (EngineCard(DEFAULT_ENGINE, self.cut_points),)
         return next((each for each in listed if each.engine == engine), None)
 
     @property
@@ -407,7 +408,9 @@ def can_drop_drafts(card: ModelCard) -> bool:
 def reads_experts_from_disk(card: ModelCard) -> bool:
     """Whether MLX can keep only some experts of each layer in memory, and read the others from the model's files."""
     has_experts = any(layer.experts > layer.experts_per_token > 0 for layer in card.layers)
-    return has_experts and not card.has_resident_experts and card.embedder is None and "mlx" in card.engine_names
+    return (
+        has_experts and not card.has_resident_experts and card.embedder is None and DEFAULT_ENGINE in card.engine_names
+    )
 
 
 def with_draft(card: ModelCard, draft: ModelCard) -> ModelCard:

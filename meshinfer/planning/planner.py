@@ -342,7 +342,7 @@ def _blaming_gpus(query: PlanQuery, preview: Preview) -> Preview:
     faulty = [node.node_id for node in query.allowed_nodes if has_faults(node, card)]
     if preview.plans or not faulty:
         return preview
-    trusted = Topology.of((replace(node, model_faults=()) for node in topology.nodes), topology.links)
+    trusted = Topology.of((node.trusting for node in topology.nodes), topology.links)
     if not plan_for(replace(query, topology=trusted)).plans:
         return preview
     tokens = max(each.fitting_context_tokens for each in preview.refusals)

@@ -18,7 +18,7 @@ from meshinfer.planning.companions.vision import can_encode
 from meshinfer.planning.costs.all_reduce import sum_seconds
 from meshinfer.planning.costs.measured import LinkRates, link_rates, node_rates
 from meshinfer.planning.costs.stage_speeds import cached_expert_speed
-from meshinfer.planning.devices.engines import DEFAULT_ALONE, Engines, engines_on
+from meshinfer.planning.devices.engines import DEFAULT_ALONE, Engines, engines_on, offloading
 from meshinfer.planning.devices.seat_choice import NodeEngines
 from meshinfer.planning.files.disk_limits import disk_reach, has_small_disk
 from meshinfer.planning.files.downloads import fetch_rates
@@ -33,9 +33,10 @@ from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import DEFAULT_ENGINE, profile_of
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
-from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, ChannelKind, Placement, Seat, Strategy
+from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Seat, Strategy
 from meshinfer.topology.speed import LinkSpeed
 
 
@@ -128,7 +129,7 @@ class Problem:
             self._traits[index] = NodeTraits(
                 index=index,
                 rates=node_rates(node, self.card),
-                arithmetic=node.arithmetic,
+                arithmetic=node.main_device.arithmetic,
                 overhead_bytes=node.runner_overhead_bytes,
                 free_bytes=node.memory_free_bytes,
                 fetch_bytes_per_second=0.0 if holds(node, self.card) else self._fetch_rates.get(node.node_id, 0.0),
@@ -137,7 +138,7 @@ class Problem:
                 kv_format=self.kv_format,
                 experts=cached_expert_speed(node, self.card, self.expert_slots),
                 may_be_first=can_encode(node, self.card),
-                lacks_fused_prefill=node.lacks_fused_prefill,
+                lacks_fused_prefill=node.main_device.lacks_fused_prefill,
             )
         return self._traits[index]
 
@@ -148,15 +149,15 @@ class Problem:
     def host(self, index: int) -> StageHost:
         """Return the node's cost and memory tables for the placement search.
 
-        A llama.cpp node has several sets of tables (see `hosts`). This returns the one that uses all its memory.
+        A node with an offloading engine has several sets of tables (see `hosts`). This returns the one that uses all its memory.
         """
         return self.hosts(index)[-1]
 
     def hosts(self, index: int) -> tuple[StageHost, ...]:
-        """The node's cost tables: one set for MLX or, for llama.cpp, one per level of memory use (`seat_choice`)."""
+        """The node's cost tables: one set or, with an offloading engine, one per level of memory use (`seat_choice`)."""
         if index not in self._hosts:
             choices = self.choices(index)
-            # The search models a llama.cpp node as about 2 ** `halvings` alternatives, from GPU only to GPU plus RAM.
+            # The search models such a node as about 2 ** `halvings` alternatives, from GPU only to GPU plus RAM.
             # Use fewer in larger meshes, because search time grows faster than their number.
             halvings = sum(len(self.nodes) <= most for most in (16, 8, 4))
             hosts = choices.hosts(halvings) if choices else (self.stage_hosts.node(self.traits(index)),)
@@ -196,20 +197,23 @@ class Problem:
         return (chosen.cost, chosen.chunk_cost) if chosen else (IMPOSSIBLE, 0)
 
     def choices(self, index: int) -> NodeEngines | None:
-        """The object that chooses the node's engine and devices for a layer range. None if the node has only MLX."""
+        """The object that chooses the node's engine and devices for a layer range. None with only the default engine."""
         if self.engines == DEFAULT_ALONE:
             return None
         if index not in self._choices:
             node, self._choices[index] = self.nodes[index], None
-            if LLAMA_ENGINE in (own := engines_on(node, self.card, self.engines)):
-                given = node, self.traits(index), self._offload_needs, self.stage_hosts, self._by_layer
-                self._choices[index] = NodeEngines(*given, has_mlx=DEFAULT_ENGINE in own, allows_disk=self.allows_disk)
+            own = engines_on(node, self.card, self.engines)
+            if needs := [self._offload_needs[each] for each in offloading(own)]:
+                given = node, self.traits(index), needs, self.stage_hosts, self._by_layer
+                self._choices[index] = NodeEngines(
+                    *given, has_default=DEFAULT_ENGINE in own, allows_disk=self.allows_disk
+                )
         return self._choices[index]
 
     @cached_property
-    def _offload_needs(self) -> OffloadNeeds:
-        pool = self.workload.context_tokens, self.workload.concurrency
-        return OffloadNeeds(self.card, *pool, self.prefill_chunk_tokens, self.kv_format, self._snapshots)
+    def _offload_needs(self) -> dict[str, OffloadNeeds]:
+        pool = self.workload.context_tokens, self.workload.concurrency, self.prefill_chunk_tokens, self.kv_format
+        return {each: OffloadNeeds(each, self.card, *pool, self._snapshots) for each in offloading(self.engines)}
 
     @cached_property
     def _by_layer(self) -> StageHosts:
@@ -219,7 +223,7 @@ class Problem:
     def group(self, members: Sequence[int]) -> StageHost:
         """Build the cost and memory tables for a tensor-parallel group of these nodes."""
         links = {(a, b): self.link(a, b).speed for a in members for b in members if a != b}
-        arithmetic = max(self.nodes[index].arithmetic for index in members)
+        arithmetic = max(self.nodes[index].main_device.arithmetic for index in members)
         message = self.terms.batch * self.stage_hosts.work(arithmetic).activation_bytes_per_token
         # The first rank also runs the LM head, so prefer the fastest of equally well connected nodes.
         by_speed = sorted(members, key=lambda index: (self.host(index).run[-1], index))
@@ -271,9 +275,9 @@ class Problem:
 
     def _arithmetic(self, stage: StageHost) -> Arithmetic:
         """The arithmetic that sets a stage's activation type: float32 if any of its engines computes in float32."""
-        if stage.engine == LLAMA_ENGINE:
+        if profile_of(stage.engine).offloads:
             return ARITHMETIC
-        return max(self.nodes[index].arithmetic for index in stage.nodes)
+        return max(self.nodes[index].main_device.arithmetic for index in stage.nodes)
 
     # --- placements -----------------------------------------------------------------------------
 

@@ -228,7 +228,7 @@ def loaded_seat(node: NodeCard, placement: Placement) -> Seat | None:
 def block_seconds(query: PrefillQuery, seat: Seat, tokens: int) -> float:
     """Time to copy a helping seat's KV cache for `tokens` tokens, plus one state snapshot, to the decoding node."""
     card, node = with_kv_format(query.card, query.placement.kv_format), query.topology.by_id[seat.node_id]
-    size_bytes = card.cache_bytes(seat.start, seat.end, tokens, 1, node.arithmetic)
+    size_bytes = card.cache_bytes(seat.start, seat.end, tokens, 1, node.main_device.arithmetic)
     return size_bytes * _byte_seconds(query.topology, seat.node_id, query.placement.seats[0].node_id)
 
 
@@ -312,18 +312,19 @@ class _Search:
 
         `plans` computes the real values, because they depend on the helpers' memory.
         """
-        states = [snapshot_bytes(card, at, at + 1, positions.stop, decoder.arithmetic) for at in layers]
+        states = [snapshot_bytes(card, at, at + 1, positions.stop, decoder.main_device.arithmetic) for at in layers]
         blocks = [
             0
             if each.kv_tokens_limit
-            else len(positions) * card.kv_bytes(each.kv_elements_per_token, decoder.arithmetic)
+            else len(positions) * card.kv_bytes(each.kv_elements_per_token, decoder.main_device.arithmetic)
             for each in card.layers
         ]
         self._state_sums = [*accumulate(states, initial=0)]
         self._block_sums = [*accumulate((blocks[at] + _SNAPSHOTS * states[at] for at in layers), initial=0)]
         # Count two restores: the stages restore the cached prefix, and the session then restores the whole prompt.
         restored = (
-            card.cache_bytes(0, len(layers), end, 1, decoder.arithmetic) for end in (positions.start, positions.stop)
+            card.cache_bytes(0, len(layers), end, 1, decoder.main_device.arithmetic)
+            for end in (positions.start, positions.stop)
         )
         self._fixed_seconds = _SETUP_SECONDS + sum(restored) / _RESTORE_BYTES_PER_SECOND
 
@@ -414,7 +415,7 @@ class _Search:
         return [*accumulate((seconds.get(layer, mean) for layer in range(self._card.layer_count)), initial=0.0)]
 
     def _activation_seconds(self, node: NodeCard) -> float:
-        token_bytes = self._card.activation_elements_per_token * self._card.element_bytes(node.arithmetic)
+        token_bytes = self._card.activation_elements_per_token * self._card.element_bytes(node.main_device.arithmetic)
         return (
             len(self._query.positions) * token_bytes * _byte_seconds(self._topology, node.node_id, self._query.origin)
         )

@@ -56,7 +56,7 @@ from meshinfer.system.native.gpu_backends import hide_gpus
 from meshinfer.system.priority import lower_priority, prefer_low_latency
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
 from meshinfer.wire.layer_check import ORDER_FILE, START_FILE, CheckOrder
 from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport

@@ -30,7 +30,8 @@ from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.system.processes import SOCKET_ARGUMENT, module_command
-from meshinfer.topology.placement import LLAMA_ENGINE, Seat
+from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.placement import Seat
 from meshinfer.wire.runner_control import (
     AgentMessage,
     BePatient,

@@ -16,11 +16,9 @@ from dataclasses import dataclass, field
 
 from meshinfer.models.engine_crashes import START_TRIES, is_interruption, is_start_crash
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU
+from meshinfer.topology.placement import Placement, Seat
 
-MAIN_GPU = ""
-"""The device id that represents MLX's GPU alongside the ids of llama.cpp's devices."""
 PROVEN_STEPS = 1000
 """A GPU is not banned for a fault after this many good steps: rare failovers cost less than running on the CPU.
 
@@ -56,10 +54,10 @@ class DeviceBlame:
 
     def judge(self, fault: RunnerFault, node: NodeCard) -> tuple[str | None, list[str]]:
         """Return the device to ban for this fault, if any, and the devices whose bans to lift."""
-        model, is_llama = fault.placement.model_digest, fault.placement.engine_of(fault.seat) == LLAMA_ENGINE
+        model, offloads = fault.placement.model_digest, fault.placement.profile_of(fault.seat).offloads
         if fault.is_illegal_instruction:
-            return CPU_DEVICE if is_llama else None, []
-        if not fault.seat.offload.gpus if is_llama else node.is_cpu:
+            return CPU_DEVICE if offloads else None, []
+        if not fault.seat.offload.gpus if offloads else node.main_device.is_cpu:
             self._faulty_models.add(model)
             return None, self._blamed.pop(model, [])
         if is_start_crash(fault.what):
@@ -77,7 +75,7 @@ class DeviceBlame:
         # Blame the GPU that the error message mentions. Most messages mention none, so fall back to the GPU with the
         # fewest layers, whose ban costs least.
         gpus = sorted(fault.seat.offload.gpus, key=lambda gpu: (gpu.device_id not in fault.what, gpu.layers))
-        device_id = gpus[0].device_id if is_llama else MAIN_GPU
+        device_id = gpus[0].device_id if offloads else MAIN_GPU
         self._blamed.setdefault(model, []).append(device_id)
         return device_id, []
 
@@ -85,9 +83,9 @@ class DeviceBlame:
 def uses_device(device_id: str, placement: Placement, seat: Seat) -> bool:
     """Whether a seat must stop if this device is banned.
 
-    A ban of MLX's GPU stops every seat, because that GPU provides the node's main memory pool.
+    A ban of the main GPU stops every seat, because that GPU provides the node's main memory pool.
     """
-    is_llama = placement.engine_of(seat) == LLAMA_ENGINE
+    offloads = placement.profile_of(seat).offloads
     return device_id == MAIN_GPU or (
-        is_llama and device_id in {CPU_DEVICE, *(gpu.device_id for gpu in seat.offload.gpus)}
+        offloads and device_id in {CPU_DEVICE, *(gpu.device_id for gpu in seat.offload.gpus)}
     )

@@ -16,7 +16,7 @@ from meshinfer.seats.runner_progress import LOADING_FACTOR, SLOWEST_BYTES_PER_SE
 from meshinfer.seats.seat_states import NEXT_ROLE, NEXT_STATE, ROLES, RoleTraits, SeatEvent, SeatRole
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import DIRECT, Placement
 from meshinfer.topology.seat_channels import seat_channels
 from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.runner_control import ChannelLost, Heartbeat, Linked, Loaded, Loading, RunnerFailed, RunnerMessage
@@ -367,7 +367,7 @@ class HeldSeat:
         has_draft = key.seat_index > 0 or wants.draft in {"", has.draft} or (wants.mtp and not has.draft)
         if wants.mtp and theirs == placement.leads[-1]:
             has_draft = has.mtp and wants.draft == has.draft
-        elif self.placement.mtp and ours == self.placement.leads[-1] and self.placement.engine_of(ours) == LLAMA_ENGINE:
+        elif self.placement.mtp and ours == self.placement.leads[-1] and self.placement.profile_of(ours).offloads:
             # llama.cpp must reload to free the MTP head's weights, for which the new placement reserves no memory.
             return False
         return (

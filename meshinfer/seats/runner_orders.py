@@ -28,7 +28,9 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
     settings, own = this_node.settings, this_node.own_card()
     chunk_tokens = placement.chunk_tokens or settings.prefill_chunk_tokens
     working = partial(
-        activation_bytes, lacks_fused_prefill=own.lacks_fused_prefill, shrinks_chunks=placement.shrinks_chunks
+        activation_bytes,
+        lacks_fused_prefill=own.main_device.lacks_fused_prefill,
+        shrinks_chunks=placement.shrinks_chunks,
     )
     return LoadSeat(
         model_path=str(path),
@@ -43,7 +45,7 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
             with_kv_format(with_vision(card, wanted=placement.vision), placement.kv_format),
             placement.context_tokens,
             placement.concurrency,
-            own.arithmetic,
+            own.main_device.arithmetic,
             chunk_tokens,
         )
         if card
@@ -53,7 +55,7 @@ def load_order(this_node: ThisNode, held: HeldRunner, path: Path, draft_path: Pa
         working_bytes=_working_bytes(this_node, held),
         cache_path=str(this_node.block_store.directory or ""),
         is_standby=ROLES[key.first_role].is_expendable,
-        weight_bytes=card.weight_bytes(held.seat.start, held.seat.end, own.arithmetic) if card else 0,
+        weight_bytes=card.weight_bytes(held.seat.start, held.seat.end, own.main_device.arithmetic) if card else 0,
         holds_scores=card is None or holds_scores(card, placement, {own.node_id: own}),
     )
 
@@ -118,7 +120,7 @@ def _in_flight(this_node: ThisNode, held: HeldRunner) -> StepsInFlight | None:
         not holds_scores(held.card, placement, topology.by_id),
         compile_seconds,
         speculates=speculates,
-        weight_bytes=held.card.weight_bytes(0, placement.layer_count, this_node.own_card().arithmetic),
+        weight_bytes=held.card.weight_bytes(0, placement.layer_count, this_node.own_card().main_device.arithmetic),
         chunk_cost=cost,
         prompt_padding=prompt_padding(held.card, placement, cost),
         chunk_halvings=max(topology.by_id[node].gpu_interruptions for node in placement.node_ids),

@@ -44,7 +44,8 @@ from meshinfer.seats.seat_states import ROLES
 from meshinfer.seats.spare_runner import REFILL_SECONDS, SpareRunner
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
     ILLEGAL_INSTRUCTION_REASON,
@@ -326,7 +327,7 @@ class SeatRunners:
         seat = placement.seats[key.seat_index]
         read = partial(files_state, directories, with_llama=placement.engine_of(seat) == LLAMA_ENGINE)
         files = await self._this_node.in_thread(read)
-        attempt = LoadAttempt(placement, seat, (files, self._this_node.own_card().accelerator))
+        attempt = LoadAttempt(placement, seat, (files, self._this_node.own_card().main_device.name))
         if known := self._failed_loads.known_failure(attempt, trio.current_time()):
             log.info("seat %s: its load is not repeated: %s", key, known.error)
             raise ERRORS_BY_CODE[known.code](known.error)

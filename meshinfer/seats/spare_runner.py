@@ -19,7 +19,7 @@ import trio
 
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.node.runner import Runner
-from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.wire.runner_control import PrepareEngine
 
 log = logging.getLogger(__name__)

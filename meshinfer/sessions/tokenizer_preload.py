@@ -77,6 +77,6 @@ def _served_nearby(this_node: ThisNode) -> frozenset[ModelId]:
 def _promised_unused_bytes(this_node: ThisNode) -> int:
     """The RAM that is reserved for this node's seats but not yet resident."""
     card = this_node.own_card()
-    if card.has_discrete_gpu:
+    if card.main_device.is_discrete:
         return 0  # the seats use GPU memory, not RAM
     return sum(max(0, seat.promised_bytes - seat.resident_bytes) for seat in card.seats)

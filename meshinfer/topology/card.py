@@ -8,28 +8,28 @@ in one gossip message of at most 64 KiB.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
-from functools import reduce
-from typing import Annotated, Literal
+from functools import cached_property, reduce
+from typing import Annotated, Literal, Self
 
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.wire_ids import OptionalModelId, WireInstanceId, WireModelId, WireNodeId, WirePlacementId
-from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import CacheRules
-from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, EngineDevice, MemoryPool, PoolBytes
-from meshinfer.topology.link import Coordinate
-from meshinfer.topology.placement import (
-    DEFAULT_ENGINE,
-    LLAMA_ENGINE,
-    PREFILL_CHUNK_TOKENS,
-    ChannelKind,
-    EngineName,
-    Placement,
-    Seat,
+from meshinfer.topology.devices import (
+    MAIN_POOL,
+    MAX_DEVICES,
+    Device,
+    DeviceUse,
+    EngineDevice,
+    MemoryPool,
+    PoolBytes,
+    listed,
 )
+from meshinfer.topology.engines import DEFAULT_ENGINE, EngineName
+from meshinfer.topology.link import Coordinate
+from meshinfer.topology.placement import PREFILL_CHUNK_TOKENS, ChannelKind, Placement, Seat
 from meshinfer.topology.speculation import SpeculationReport
-from meshinfer.topology.speed import KindSpeed
 
 Count = Annotated[int, between(0, 2**63 - 1)]
 LAST_EPOCH = 2**32 - 1
@@ -285,21 +285,6 @@ class MemoryClaim:
     """Whether the claim waits for the end of the other model's time slice. False for an explicit load command."""
 
 
-MAX_MODEL_FAULTS = 32
-
-
-@dataclass(frozen=True, slots=True)
-class ModelFault:
-    """Records that one of the node's GPUs gives wrong results for one model (`machine.layer_checks`)."""
-
-    model_digest: ShortText
-    device_id: ShortText
-    """The faulty GPU: a llama.cpp device id such as `Vulkan0`, or empty for the GPU that MLX uses."""
-    what: Annotated[str, sized(0, 640)] = field(default="", compare=False)
-    """A description of the fault for the user. To keep the card small, only its first few faults have one."""
-    do: Annotated[str, sized(0, 320)] = field(default="", compare=False)
-
-
 MAX_GROUP_DELAYS = 4
 
 
@@ -315,7 +300,7 @@ Pace = Literal["prompt", "stalled", "overloaded"]
 """A node's responsiveness, judged by how late its timers fire (`mesh.standstills`). `stalled`: it was just frozen."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class NodeCard:
     """Everything that a node publishes about itself, except its links."""
 
@@ -329,7 +314,6 @@ class NodeCard:
     api_url: ShortText
     """URL of the node's HTTP API. Empty if other machines cannot reach it. It follows a change of address."""
     platform: ShortText
-    accelerator: ShortText
     cpu_cores: Count
     memory_total_bytes: Count
     memory_usable_bytes: Count
@@ -338,8 +322,6 @@ class NodeCard:
     """Memory reserved for this node's seats, loaded or not. The rest of `memory_usable_bytes` is free."""
     runner_overhead_bytes: Count
     """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
-    computes_float32: bool
-    """Whether the node's engine computes in float32, so that activations take 4 bytes per element. See `is_cpu`."""
     load: Annotated[float, finite(0)]
     """The share of all cores' time that programs other than meshinfer use, smoothed over half a minute.
 
@@ -355,8 +337,6 @@ class NodeCard:
     """The full placement of each entry in `seats`, so that the card can be interpreted without other nodes' cards."""
     leaving: bool = False
     """Set in the last card that a node sends: other nodes treat it as gone."""
-    speeds: Annotated[tuple[KindSpeed, ...], sized(0, 16)] = ()
-    """The node's measured speed for each weight format, with its own engine. Empty until the first measurement."""
     coordinate: Coordinate | None = None
     """Network coordinate, to estimate links that are not measured. None in a mesh small enough to measure all."""
     warning: Annotated[str, sized(0, 256)] = ""
@@ -365,8 +345,6 @@ class NodeCard:
     """The node is about to leave: it serves its seats until other nodes take them over, and accepts no new ones."""
     blocked: Annotated[tuple[WireNodeId, ...], sized(0, 16)] = ()
     """The nodes whose agents this node can reach, but whose runners' ports recently did not answer. Sorted by id."""
-    keeps_weights: bool = False
-    """Whether the engine keeps float weights in their stored type even though it computes in float32."""
     parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
     """The models of which the node stores only some layers. They are not listed in `models`."""
     engine_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
@@ -390,10 +368,10 @@ class NodeCard:
     """The optional extras of meshinfer that are installed on the node. Some models need one (`ModelCard.extra`)."""
     uses_mtp: bool = False
     """Whether the node may use multi-token prediction heads, by its settings."""
-    devices: Annotated[tuple[EngineDevice, ...], sized(0, MAX_DEVICES)] = ()
-    """The devices that llama.cpp may use, the CPU first. Each GPU is listed once. Empty without that engine."""
+    devices: Annotated[tuple[Device, ...], sized(1, MAX_DEVICES + 1)]
+    """The CPU and the GPUs on which some engine computes. Read them with `main_device` and `devices_of`."""
     pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = ()
-    """The node's memory outside MLX's device, such as other GPUs (`topology.devices`). `seats` lists its use."""
+    """The node's memory outside its main device, such as other GPUs (`topology.devices`). `seats` lists its use."""
     disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
     disk_total_bytes: Count = 0
@@ -445,8 +423,6 @@ class NodeCard:
     """Whether the node's setting `speculative_decoding` is on."""
     fails_over_to_disk: bool = True
     """Whether a failover may make this node read experts from disk if memory is short (setting `failover_to_disk`)."""
-    compute_capability: Annotated[float, finite(0)] = 0.0
-    """CUDA compute capability of MLX's GPU. 0 without an NVIDIA GPU, or if unknown."""
     idle_gpu_bytes: Count | None = None
     """The VRAM of a GPU that is unused because llama.cpp is not installed.
 
@@ -463,20 +439,52 @@ class NodeCard:
     claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()
     memory_ceiling_bytes: Count = 0
     """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
-    model_faults: Annotated[tuple[ModelFault, ...], sized(0, MAX_MODEL_FAULTS)] = ()
     pace: Pace = "prompt"
     group_delays: Annotated[tuple[GroupDelay, ...], sized(0, MAX_GROUP_DELAYS)] = ()
 
-    def avoids(self, model_digest: str, device_id: str = "") -> bool:
-        """Whether the llama.cpp device `device_id` or, by default, MLX's GPU computes this model wrongly."""
-        wanted = model_digest, device_id
-        return any((each.model_digest, each.device_id) == wanted for each in self.model_faults)
+    def __post_init__(self) -> None:
+        if sum(use.engine == DEFAULT_ENGINE for each in self.devices for use in each.uses) != 1:
+            raise ValueError("a card needs exactly one main device")
+
+    @cached_property
+    def engine_devices(self) -> tuple[EngineDevice, ...]:
+        """Each device, as each engine that computes on it sees it."""
+        return tuple(each.as_seen(use) for each in self.devices for use in each.uses)
+
+    @cached_property
+    def main_device(self) -> EngineDevice:
+        """The device of the default engine, whose memory is the main pool."""
+        return self.devices_of(DEFAULT_ENGINE)[0]
+
+    def devices_of(self, engine: str) -> tuple[EngineDevice, ...]:
+        """The devices that an engine may use, the CPU first. Empty until an offloading engine has listed them."""
+        return tuple(each for each in self.engine_devices if each.engine == engine)
+
+    def device(self, engine: str, device_id: str) -> EngineDevice | None:
+        return next((each for each in self.devices_of(engine) if each.device_id == device_id), None)
+
+    def with_devices(self, engine: str, devices: Iterable[EngineDevice]) -> Self:
+        """A copy of the card in which `engine` has these devices."""
+        others = (each for each in self.engine_devices if each.engine != engine)
+        return replace(self, devices=listed((*others, *devices)))
+
+    def with_each_device(self, change: Callable[[EngineDevice], EngineDevice]) -> Self:
+        return replace(self, devices=listed(map(change, self.engine_devices)))
+
+    @property
+    def trusting(self) -> Self:
+        """A copy of the card as if its GPUs computed every model correctly."""
+        return self.with_each_device(lambda each: replace(each, faults=()))
+
+    def gpus_of(self, placement: Placement, seat: Seat) -> list[EngineDevice]:
+        """The listed GPUs on which one of this node's seats computes."""
+        if not placement.profile_of(seat).offloads:
+            return [] if self.main_device.is_cpu else [self.main_device]
+        return [gpu for each in seat.offload.gpus if (gpu := self.device(placement.engine_of(seat), each.device_id))]
 
     def avoids_seat(self, model_digest: str, placement: Placement, seat: Seat) -> bool:
         """Whether a GPU of `seat` computes a model wrongly. `model_digest` may be that of the draft model."""
-        is_llama = placement.engine_of(seat) == LLAMA_ENGINE
-        gpus = [each.device_id for each in seat.offload.gpus] if is_llama else [""]
-        return any(self.avoids(model_digest, each) for each in gpus)
+        return any(each.avoids(model_digest) for each in self.gpus_of(placement, seat))
 
     def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
         wanted = placement_id, seat_index
@@ -486,25 +494,6 @@ class NodeCard:
     def machine_id(self) -> str:
         """An id that all nodes of one machine share: the id of its main node."""
         return self.main_node_id or self.node_id
-
-    @property
-    def is_cpu(self) -> bool:
-        """Whether the engine computes on the CPU. Cards have no field for this: only a CPU computes in float32."""
-        return self.computes_float32
-
-    @property
-    def has_discrete_gpu(self) -> bool:
-        """Whether the engine computes on a GPU with its own memory (CUDA)."""
-        return not self.is_cpu and self.platform.startswith(("Linux", "Windows"))
-
-    @property
-    def lacks_fused_prefill(self) -> bool:
-        """Whether MLX lacks fused prefill attention on this GPU: cuDNN needs Ampere, so not on GTX 16 or RTX 20."""
-        return self.has_discrete_gpu and 0 < self.compute_capability < 8
-
-    @property
-    def arithmetic(self) -> Arithmetic:
-        return Arithmetic.of(self.computes_float32, self.keeps_weights)
 
     @property
     def takes_nothing(self) -> bool:
@@ -528,16 +517,20 @@ class NodeCard:
 
     @property
     def slowdown(self) -> float:
-        """Factor by which other programs slow down the engine, in steps of SLOWDOWN_STEP. Always 1 on GPUs.
+        """The slowdown of the main device."""
+        return self.slowdown_of(self.main_device)
+
+    def slowdown_of(self, device: DeviceUse) -> float:
+        """Factor by which other programs slow down a device, in steps of SLOWDOWN_STEP. Always 1 on GPUs.
 
         The CPU kernels use every core that other programs leave free. MLX's own operations run in one thread, which has a
         core to itself as long as one is free. Once other programs use all n cores, the engine competes with at least n
         threads and gets at most 1/(n + 1) of the machine, or n/(n + 1) of a core; its exact share is not known.
         """
-        if not self.is_cpu or not self.cpu_cores:
+        if not device.is_cpu or not self.cpu_cores:
             return 1.0
         load = min(self.load, 1.0)
-        if self.keeps_weights:
+        if device.arithmetic.has_kernels:
             overload = 1 / max(1 - load, 1 / (self.cpu_cores + 1)) - 1
         else:
             overload = load + 1 / self.cpu_cores - 1
@@ -547,12 +540,9 @@ class NodeCard:
     def memory_free_bytes(self) -> int:
         return max(0, self.memory_usable_bytes - self.memory_promised_bytes)
 
-    def device(self, device_id: str) -> EngineDevice | None:
-        return next((each for each in self.devices if each.device_id == device_id), None)
-
     @property
     def gpus_in_use(self) -> set[str]:
-        """The GPUs on which this node has llama.cpp layers loaded.
+        """The GPUs on which this node has offloaded layers.
 
         Layers that are loaded only in case of a failover count too, although no memory is reserved for them.
         """

@@ -16,7 +16,6 @@ from meshinfer.topology.card import (
     HeldModel,
     HeldPart,
     MemoryClaim,
-    ModelFault,
     ModelVersion,
     Pace,
     ReplicaReport,
@@ -24,10 +23,10 @@ from meshinfer.topology.card import (
     SeatReport,
     TransferReport,
 )
-from meshinfer.topology.devices import EngineDevice, MemoryPool
+from meshinfer.topology.devices import Device, MemoryPool
+from meshinfer.topology.engines import EngineName
 from meshinfer.topology.link import Coordinate
-from meshinfer.topology.placement import EngineName, Placement
-from meshinfer.topology.speed import KindSpeed
+from meshinfer.topology.placement import Placement
 
 
 class CardChanges(TypedDict, total=False):
@@ -64,11 +63,7 @@ class CardChanges(TypedDict, total=False):
     on_battery: bool
     # Written by `seats.helping`
     helps: tuple[BackupReport, ...] | None
-    # Written by `machine.hardware`, which also resets `memory_usable_bytes` and `speeds` when the hardware changes
-    accelerator: str
-    computes_float32: bool
-    keeps_weights: bool
-    compute_capability: float
+    # Written by `machine.hardware`, which also resets `memory_usable_bytes` and the main device when the hardware changes
     memory_total_bytes: int
     runner_overhead_bytes: int
     gpu_interruptions: int
@@ -77,15 +72,12 @@ class CardChanges(TypedDict, total=False):
     memory_ceiling_bytes: int
     # Written by `machine.devices`
     engines: tuple[EngineName, ...]
-    devices: tuple[EngineDevice, ...]
     pools: tuple[MemoryPool, ...]
     device_faults: tuple[str, ...]
-    # Written by `machine.layer_checks`
-    model_faults: tuple[ModelFault, ...]
+    # Written by `machine.devices`; `machine.node_probes` adds their speeds, and `machine.layer_checks` their faults
+    devices: tuple[Device, ...]
     # Written by `placement.moves.group_delays`
     group_delays: tuple[GroupDelay, ...]
-    # Written by `machine.node_probes`, which also adds the speeds to `devices`, and may lower `memory_usable_bytes`
-    speeds: tuple[KindSpeed, ...]
     # Written by `machine.disk_probe`
     disk_bytes_per_second: float
     disk_read_bytes_per_second: float

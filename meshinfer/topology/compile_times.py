@@ -22,10 +22,10 @@ _METAL_FIRST_USE_SECONDS = 15.0
 
 def step_compile_seconds(node: NodeCard) -> float:
     """The extra time that any step may take to compile kernels. Nonzero only on CUDA."""
-    return CUDA_COMPILE_SECONDS if node.has_discrete_gpu else 0.0
+    return CUDA_COMPILE_SECONDS if node.main_device.is_discrete else 0.0
 
 
 def shape_compile_seconds(node: NodeCard) -> float:
     """The extra time that MLX may take for the first step of a shape, which compiles its kernels."""
-    has_metal = not node.is_cpu and node.platform.startswith("Darwin")
-    return GPU_FIRST_USE_SECONDS if node.has_discrete_gpu else _METAL_FIRST_USE_SECONDS * has_metal
+    has_metal = node.main_device.backend == "Metal"
+    return GPU_FIRST_USE_SECONDS if node.main_device.is_discrete else _METAL_FIRST_USE_SECONDS * has_metal

@@ -128,19 +128,16 @@ class Topology:
                     card.memory_usable_bytes,
                     card.memory_promised_bytes,
                     card.runner_overhead_bytes,
-                    int(card.arithmetic),
                     card.takes_nothing,
                     card.blocked,
                     tuple((model.model_id, model.digest) for model in card.models),
                     tuple((seat.instance_id, seat.epoch, seat.seat_index, seat.state) for seat in card.seats),
-                    tuple(map(_speed_facts, card.speeds)),
                     card.slowdown,
                     card.engine_channels,
                     card.engines,
                     *card.extras,
                     *_device_facts(card),
                     *_disk_facts(card),
-                    *((each.model_digest, each.device_id) for each in card.model_faults),
                     *card.group_delays,
                     card.coordinate
                     and tuple(map(_to_milliseconds, (*card.coordinate.position, *_offsets(card.coordinate)))),
@@ -187,6 +184,7 @@ class Topology:
 
 def card_to_json(card: NodeCard) -> dict[str, Any]:
     """A node's entry in the JSON of `GET /topology`, without its links."""
+    main = card.main_device
     return {
         "name": card.name,
         "memory_bytes": card.memory_usable_bytes,
@@ -194,7 +192,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "version": card.agent_version,
         "memory_free_bytes": card.memory_free_bytes,
         "platform": card.platform,
-        "accelerator": card.accelerator,
+        "accelerator": main.name,
         "addresses": list(card.addresses),
         "cpu_cores": card.cpu_cores,
         "load": card.load,
@@ -203,7 +201,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "paused": card.paused,
         "warning": card.warning,
         "warning_topic": card.warning_topic,
-        "speeds": {measured.kind: measured.speed.to_json() for measured in card.speeds},
+        "speeds": {measured.kind: measured.speed.to_json() for measured in main.speeds},
         "transfers": [asdict(transfer) for transfer in card.transfers],
         "disk_free_bytes": card.disk_free_bytes,
         "disk_use": asdict(card.disk_use) if card.disk_use else None,
@@ -211,9 +209,13 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "main_node_id": card.main_node_id or None,
         "extras": list(card.extras),
         "engines": list(card.engines),
-        "devices": [_device_to_json(card, device) for device in card.devices],
+        "devices": [_device_to_json(card, device) for device in card.engine_devices if device is not main],
         "device_faults": list(card.device_faults),
-        "model_faults": [asdict(each) for each in card.model_faults],
+        "model_faults": [
+            {**asdict(each), "device_id": "" if device is main else device.device_id}
+            for device in card.engine_devices
+            for each in device.faults
+        ],
         "disk_read_gb": round(card.disk_bytes_per_second / 1e9, 3) or None,
         "disk_parallel_read_gb": round(card.disk_read_bytes_per_second / 1e9, 3) or None,
     }
@@ -244,9 +246,9 @@ def _disk_facts(card: NodeCard) -> list[float]:
 
 
 def _device_facts(card: NodeCard) -> list[object]:
-    """The llama.cpp device properties that affect plans, for the digest. Empty on a node without llama.cpp."""
+    """The properties of devices and pools that affect plans, for the digest."""
     facts: list[object] = [(each.pool, each.usable_bytes, card.free_bytes(each.pool)) for each in card.pools]
-    for device in card.devices:
-        speeds = tuple(map(_speed_facts, device.speeds))
-        facts.append((device.device_id, device.pool, device.memory_bytes, speeds))
-    return [*facts, quantise(card.disk_bytes_per_second)] if facts else []
+    for each in card.engine_devices:
+        speeds, faults = tuple(map(_speed_facts, each.speeds)), [it.model_digest for it in each.faults]
+        facts.append((each.engine, each.device_id, int(each.arithmetic), each.pool, each.memory_bytes, speeds, faults))
+    return [*facts, quantise(card.disk_bytes_per_second)] if card.engine_devices[1:] else facts

@@ -18,6 +18,7 @@ from meshinfer.base.ids import NodeId, PlacementId, digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireModelId, WireNodeId
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.devices import PoolBytes
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES, EngineName, EngineProfile, profile_of
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 
 PREFILL_CHUNK_TOKENS = 512
@@ -31,26 +32,6 @@ RING: Final = "mlx-ring"
 """MLX runs the all-reduce of a tensor group, over connections of its own between neighbouring ranks. Not encrypted."""
 JACCL: Final = "mlx-jaccl"
 """MLX runs the all-reduce of a tensor group over RDMA, on Thunderbolt cables between Macs. Not encrypted."""
-
-EngineName = Annotated[str, sized(1, 32)]
-DEFAULT_ENGINE: Final = "mlx"
-"""The default engine, assumed when a card or placement does not specify one."""
-LLAMA_ENGINE: Final = "llama"
-"""The engine name of llama.cpp. Only llama.cpp's seats specify which GPUs they use (`Offload.gpus`)."""
-
-
-def engine_title(engine: str) -> str:
-    """The display name of an engine."""
-    return {DEFAULT_ENGINE: "MLX", LLAMA_ENGINE: "llama.cpp"}.get(engine, engine)
-
-
-def parse_engine_choice(text: str) -> str:
-    """Parse a user's choice of engine; `auto` gives an empty string. Raises BadInput for an unknown engine."""
-    spellings = {"auto": "", DEFAULT_ENGINE: DEFAULT_ENGINE, LLAMA_ENGINE: LLAMA_ENGINE, "llama.cpp": LLAMA_ENGINE}
-    if (engine := spellings.get(text.strip().lower())) is None:
-        raise BadInput(f"{text[:32]!r} is not an engine", expected="auto, mlx or llama")
-    return engine
-
 
 # An upper bound for input: 1024 layers is four times the deepest published model.
 LayerIndex = Annotated[int, between(0, 1024)]
@@ -357,6 +338,9 @@ class Placement:
     def engine_of(self, seat: Seat) -> str:
         return seat.engine or self.engine
 
+    def profile_of(self, seat: Seat) -> EngineProfile:
+        return profile_of(self.engine_of(seat))
+
     @property
     def engines(self) -> tuple[str, ...]:
         """The engines of the seats without duplicates, in pipeline order."""
@@ -464,10 +448,10 @@ class Placement:
                     f"seat {index} cannot have expert slots",
                     expected="a seat of MLX outside a tensor group, with the experts of all its layers on the disk",
                 )
-        elif offload != NO_OFFLOAD and self.engine_of(seat) != LLAMA_ENGINE:
+        elif offload != NO_OFFLOAD and not self.profile_of(seat).offloads:
             raise BadInput(
                 f"seat {index} names devices for the engine {self.engine_of(seat)}",
-                expected=f"devices only for the engine {LLAMA_ENGINE}",
+                expected=f"devices only for the engine {' or '.join(it.name for it in PROFILES.values() if it.offloads)}",
             )
         if max(offload.gpu_layers, offload.cpu_expert_layers, offload.disk_expert_layers) > seat.layers:
             raise BadInput(f"seat {index} offloads more layers than it holds", expected=f"at most {seat.layers}")

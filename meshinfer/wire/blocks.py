@@ -12,7 +12,8 @@ from meshinfer.base.units import GIB
 from meshinfer.base.wire_ids import WireModelId
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, Digest
 from meshinfer.topology.card import Count
-from meshinfer.topology.placement import EngineName, LayerIndex, Placement
+from meshinfer.topology.engines import EngineName
+from meshinfer.topology.placement import LayerIndex, Placement
 
 MAX_LISTED = 512
 """The maximum number of blocks in one list or request. A full list with `MAX_KINDS` cache kinds takes 220 KB."""

@@ -29,8 +29,8 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
+from meshinfer.topology.speed import KindSpeed
 from scripts.bench import assets
 from scripts.bench.cpu import ANSWER_TOKENS, measure_in_process
 from scripts.bench.gguf_shapes import HIDDEN, INTERVAL, LINEAR_HEADS, LINEAR_WIDTH, SHAPES, TAPS, TYPES, shaped_gguf

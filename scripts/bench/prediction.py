@@ -56,9 +56,9 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.system import agent_process
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
+from meshinfer.topology.speed import KindSpeed
 from meshinfer.transport.mesh_key import JOIN_CODE_VARIABLE, new_join_code
 from scripts.bench import assets
 from scripts.bench.tables import header, note, row, spread

@@ -40,8 +40,8 @@ class Pc(Node):
     def __init__(self, home: Path) -> None:
         super().__init__(home)
         card = gaming_pc()
-        unmeasured = tuple(replace(each, speeds=()) for each in card.devices)
-        self.own = replace(card, devices=unmeasured, memory_promised_bytes=GIB)
+        unmeasured = tuple(replace(each, speeds=()) for each in card.devices_of("llama"))
+        self.own = replace(card, memory_promised_bytes=GIB).with_devices("llama", unmeasured)
         self.wanted, self.sessions = {"q4_k": LayerShape()}, 0
         self.steps, self.available_bytes = 1, GIB
         self.memory_limit_bytes, self.memory_reserve = 0, 0.1
@@ -49,7 +49,7 @@ class Pc(Node):
 
     def announce(self, **changes: Any) -> None:
         self.own = replace(self.own, **changes)
-        self.card = self.own.devices[0].speeds
+        self.card = self.own.devices_of("llama")[0].speeds
 
     def start(self, nursery: trio.Nursery, device_id: str = "Vulkan0") -> None:
         """Start the probe of a device of llama.cpp, or MLX's if `device_id` is empty."""
@@ -60,7 +60,7 @@ class Pc(Node):
             probe_gate=self.probe_gate, heartbeats=lambda: {KEY: heartbeat(self.steps, 0.1, self.sessions)}, pids=dict
         )
         seats: Any = SimpleNamespace(runners=runners, loads_standby=False)
-        device = self.own.device(device_id)
+        device = self.own.device("llama", device_id)
         probe = device_probe(node, seats, node, None, device, "build") if device else node_probe(node, seats, node)
         fakes = {"wanted": self.wants, "running": lambda: self.running, "in_thread": at_once}
         ports = replace(probe._ports, **fakes)  # pyright: ignore[reportPrivateUsage]
@@ -68,7 +68,7 @@ class Pc(Node):
 
     @property
     def measured(self) -> list[str]:
-        return [each.device_id for each in self.own.devices if each.speeds]
+        return [each.device_id for each in self.own.devices_of("llama") if each.speeds]
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ async def test_a_gpu_with_layers_is_not_measured(pc: Pc, nursery: trio.Nursery, 
 
 async def test_a_throttled_cpu_is_noticed(pc: Pc, nursery: trio.Nursery, autojump_clock: MockClock) -> None:
     pc.wanted = {CARD.weight_kind: LayerShape()}
-    pc.announce(memory_promised_bytes=0, devices=pc.own.devices[:1])
+    pc.announce(memory_promised_bytes=0, devices=pc.own.with_devices("llama", pc.own.devices_of("llama")[:1]).devices)
     pc.start(nursery, CPU_DEVICE)
     await trio.sleep(11)
     await step_for(pc, 10, 30)

@@ -94,7 +94,7 @@ class Machine:
 
     @property
     def offered(self) -> list[str]:
-        return [each.device_id for each in self.card.devices]
+        return [each.device_id for each in self.card.devices_of("llama")]
 
     async def measure(self, device: EngineDevice, build: str) -> None:
         self.measured.append((device.device_id, build))
@@ -135,17 +135,17 @@ async def test_the_card_follows_installations(autojump_clock: MockClock) -> None
     machine = Machine(found=(CPU,), build="CPU")
     machine.announce(extras=(), engines=("mlx",))
     async with machine.running():
-        assert (machine.card.engines, machine.card.devices) == (("mlx",), ())
+        assert (machine.card.engines, machine.card.devices_of("llama")) == (("mlx",), ())
         machine.announce(extras=("llama",))
         await trio.sleep(5)
-        assert (machine.card.engines, len(machine.card.devices)) == (("mlx", "llama"), 1)
+        assert (machine.card.engines, len(machine.card.devices_of("llama"))) == (("mlx", "llama"), 1)
         machine.found, machine.build = (RADEON, CPU), "Vulkan"
         await trio.sleep(5)
         assert machine.card.pools == (MemoryPool("Vulkan0", 16 * GIB, 9 * GIB),)
         assert sorted(machine.measured) == [("CPU", "CPU"), ("CPU", "Vulkan"), ("Vulkan0", "Vulkan")]
         machine.announce(extras=())
         await trio.sleep(5)
-        assert (machine.card.engines, machine.card.devices, machine.card.pools) == (("mlx",), (), ())
+        assert (machine.card.engines, machine.card.devices_of("llama"), machine.card.pools) == (("mlx",), (), ())
 
 
 async def test_a_verdict_holds_until_the_driver_or_the_build_changes(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -200,7 +200,7 @@ async def test_memory_that_the_firmware_reserves_is_offered(ram: int, reserved: 
 async def test_a_broken_driver_leaves_the_cpu(caplog: pytest.LogCaptureFixture) -> None:
     machine = Machine(gpu_error="it ended with code -11")
     async with machine.running():
-        assert [each.device_id for each in machine.card.devices] == ["CPU"]
+        assert [each.device_id for each in machine.card.devices_of("llama")] == ["CPU"]
     assert "only the CPU" in caplog.text
     assert "code -11" in caplog.text
 

@@ -22,8 +22,7 @@ from meshinfer.machine.speed_book import (
     wanted_kinds,
 )
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed
-from meshinfer.topology.speed import BLOCK_KINDS, NodeSpeed, RecurrenceSpeed
+from meshinfer.topology.speed import BLOCK_KINDS, KindSpeed, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, is_kind, packing_of
 from tests.tools.machine_cards import cpu, gguf_model, speeds, with_llama
 

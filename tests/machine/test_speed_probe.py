@@ -31,9 +31,9 @@ from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.seats.held_seat import SeatKey
 from meshinfer.seats.probe_gate import ProbeGate
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.placement import Placement, Seat
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
 from meshinfer.wire.runner_control import Heartbeat, MeanChunk
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport
 

@@ -16,11 +16,11 @@ from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.search.pipelines import hop_nanoseconds
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import Placement, Seat
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
 ANYTHING = Constraints()
 SMALL = Workload(context_tokens=256, concurrency=1)

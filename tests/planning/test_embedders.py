@@ -21,9 +21,9 @@ from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.planning.reports.slow_nodes import remarks
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import ModelFault, NodeCard
+from meshinfer.topology.card import NodeCard
 from tests.planning.planning_cases import mesh
-from tests.tools.machine_cards import gaming_pc, gguf_model, macbook, old_laptop
+from tests.tools.machine_cards import gaming_pc, gguf_model, macbook, old_laptop, with_fault
 
 
 def embedder(layers: int, hidden: int) -> ModelCard:
@@ -55,7 +55,7 @@ def test_a_full_gpu_leaves_the_model_to_the_cpu() -> None:
 
 
 def test_a_faulty_gpu_leaves_the_model_to_the_cpu() -> None:
-    faulty = replace(PC, model_faults=(ModelFault(SMALL.digest, "Vulkan0"),))
+    faulty = with_fault(PC, "Vulkan0", SMALL.digest)
     assert not preview(SMALL, faulty).plans[0].placement.seats[0].offload.gpus
 
 

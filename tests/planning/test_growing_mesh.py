@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import model_card, node_card, with_experts
+from meshinfer.extras.simulator.cards import card_with, model_card, node_card, with_experts
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.costs.cost import HYSTERESIS
 from meshinfer.planning.files.downloads import fetches
@@ -32,11 +32,11 @@ FLAWS: dict[str, Callable[[NodeCard], NodeCard]] = {
     "full disk": lambda node: replace(node, models=(), disk_free_bytes=MIB),
     "small disk": lambda node: replace(node, models=(), disk_free_bytes=GIB),
     "no files": lambda node: replace(node, models=()),
-    "no engine": lambda node: replace(node, engines=(), devices=()),
+    "no engine": lambda node: replace(node, engines=()).with_devices("llama", ()),
     "no memory": lambda node: replace(node, memory_usable_bytes=0),
-    "not measured": lambda node: replace(node, speeds=()),
-    "busy CPU": lambda node: replace(node, computes_float32=True, keeps_weights=True, load=1.0),
-    "no kernels": lambda node: replace(node, computes_float32=True, speeds=()),
+    "not measured": lambda node: card_with(node, speeds=()),
+    "busy CPU": lambda node: card_with(node, computes_float32=True, keeps_weights=True, load=1.0),
+    "no kernels": lambda node: card_with(node, computes_float32=True, speeds=()),
     "paused": lambda node: replace(node, draining=True),
 }
 SEEDS = slow_except(range(30), [*range(6), 22])

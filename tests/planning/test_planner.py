@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
+from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, card_with, model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
 from meshinfer.planning.costs.measured import UNMEASURED_DISK
 from meshinfer.planning.model_card import TensorBytes
@@ -19,10 +19,10 @@ from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.problem import Problem
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import KindSpeed, NodeCard
+from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
 from meshinfer.wire.codec import decode, encode
 from tests import examples
 from tests.planning.planning_cases import (
@@ -608,7 +608,7 @@ def on_a_cable(bandwidth: float, **more: object) -> Topology:
     links = [
         Link(a.node_id, b.node_id, 0.001, bandwidth_bytes_per_second=bandwidth) for a in cards for b in cards if a != b
     ]
-    return Topology.of([replace(card, speeds=(STEADY,)) for card in cards], links)
+    return Topology.of([card_with(card, speeds=(STEADY,)) for card in cards], links)
 
 
 @pytest.mark.parametrize(("bandwidth", "chosen"), [(5e5, "int8"), (1e9, "exact")])

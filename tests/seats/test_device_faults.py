@@ -2,7 +2,6 @@
 
 import os
 import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,17 +11,18 @@ import trio
 from meshinfer.base.errors import EngineFault
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.machine import gpu_nodes
 from meshinfer.machine.device_trials import BAN_SECONDS, DeviceTrials, run_trial
 from meshinfer.models import engine_jobs
 from meshinfer.models.engine_crashes import START_TRIES, crash_error, unexpected_error
-from meshinfer.seats.device_faults import MAIN_GPU, PROVEN_STEPS, DeviceBlame, RunnerFault
+from meshinfer.seats.device_faults import PROVEN_STEPS, DeviceBlame, RunnerFault
 from meshinfer.system.hardware import nvidia
+from meshinfer.topology.devices import MAIN_GPU
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 
-PC = replace(node_card("pc", 1), computes_float32=True)
-MAC = replace(PC, computes_float32=False)
+PC = card_with(node_card("pc", 1), computes_float32=True)
+MAC = card_with(PC, computes_float32=False)
 
 
 def fault(*layers: int, engine: str = "llama", model: str = "a", what: str = "it aborted", **more: Any) -> RunnerFault:

@@ -9,14 +9,15 @@ import pytest
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.scheduling.pending_steps import PendingSteps
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.ledger import SeatLedger
 from meshinfer.seats.runner_progress import LOOK_SECONDS, OFFLOAD_SECONDS
 from meshinfer.topology.compile_times import shape_compile_seconds, step_compile_seconds
-from meshinfer.topology.placement import LLAMA_ENGINE, DeviceLayers, Offload
+from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.messages import SeatRef
 from meshinfer.wire.runner_control import Linked, Listening, Loaded, Loading
 from meshinfer.wire.steps import StepControl
@@ -28,8 +29,8 @@ ON_LLAMA = replace(
 CPU = node_card("a", platform="Linux x86_64", computes_float32=True)
 MACHINES = {
     "llama.cpp": (CPU, ON_LLAMA, 200, 65),
-    "MLX on CUDA": (replace(CPU, computes_float32=False), PLACEMENT, 200, 65),
-    "MLX on Metal": (replace(CPU, computes_float32=False, platform="Darwin arm64"), PLACEMENT, 12, 3),
+    "MLX on CUDA": (card_with(CPU, computes_float32=False), PLACEMENT, 200, 65),
+    "MLX on Metal": (card_with(CPU, computes_float32=False, platform="Darwin arm64"), PLACEMENT, 12, 3),
 }
 """The node, its placement, the seconds that a first step compiles, and those after which a later step is given up."""
 DECODE = StepControl(cache=1, rows=((1, 9, 1),), samples=True)
@@ -100,7 +101,7 @@ def test_a_gpu_that_hangs_in_its_first_step_is_blamed():
 
 
 def test_a_cpu_gets_no_time_to_compile():
-    assert shape_compile_seconds(CPU) == shape_compile_seconds(replace(CPU, platform="Darwin arm64")) == 0
+    assert shape_compile_seconds(CPU) == shape_compile_seconds(card_with(CPU, platform="Darwin arm64")) == 0
 
 
 def test_the_first_stage_waits_once_for_each_shape():

@@ -6,7 +6,7 @@ import pytest
 
 from meshinfer.base.ids import InstanceId, ModelId, NodeId
 from meshinfer.base.units import MIB
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.node.instances import Instance
 from meshinfer.pipeline.connections.agent_connection import HEARTBEAT_SECONDS
 from meshinfer.pipeline.connections.counters import RunnerCounters
@@ -389,8 +389,8 @@ def test_runner_without_sessions_is_not_waiting(book: SeatLedger) -> None:
 def test_a_runner_on_cuda_may_compile_kernels_but_not_freeze_or_hang() -> None:
     card = node_card("a", platform="Linux x86_64", computes_float32=False)
     assert (
-        step_compile_seconds(replace(card, computes_float32=True))
-        == step_compile_seconds(replace(card, platform="Darwin"))
+        step_compile_seconds(card_with(card, computes_float32=True))
+        == step_compile_seconds(card_with(card, platform="Darwin"))
         == 0
     )
 

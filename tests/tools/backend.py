@@ -45,8 +45,10 @@ from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.sessions.events import EventStream
 from meshinfer.sessions.idle_prefill import IdlePrefill
 from meshinfer.sessions.loading import Load
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import NodeCard, SeatReport
+from meshinfer.topology.devices import listed, main_device
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
 from meshinfer.topology.placement import DIRECT, Placement, Seat
@@ -605,13 +607,12 @@ def _topology(memory_bytes: int) -> Topology:
             addresses=(f"192.0.2.{index + 1}:4001",),
             api_url="",
             platform="fake",
-            accelerator="cpu",
+            devices=listed([main_device("cpu", Arithmetic.AS_STORED, "fake")]),
             cpu_cores=4,
             memory_total_bytes=2 * memory_bytes,
             memory_usable_bytes=memory_bytes,
             memory_promised_bytes=0,
             runner_overhead_bytes=0,
-            computes_float32=False,
             load=0.1,
         )
         for index, node_id in enumerate(NODE_IDS)

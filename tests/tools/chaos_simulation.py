@@ -71,7 +71,7 @@ from tests.tools.chaos import (
     faults_not_made,
 )
 from tests.tools.damaged_blocks import damage_block
-from tests.tools.machine_cards import as_gguf, with_mixed_engines
+from tests.tools.machine_cards import announce_main, as_gguf, with_mixed_engines
 from tests.tools.roles import Roles
 
 log = logging.getLogger(__name__)
@@ -194,7 +194,7 @@ class _Run:
             await self._raise_firewalls()
         if self.scenario.is_measured:
             for node in cluster.nodes:
-                node.services.this_node.announce(speeds=(KindSpeed(cluster.model.weight_kind, NODE_SPEED),))
+                announce_main(node.services.this_node, speeds=(KindSpeed(cluster.model.weight_kind, NODE_SPEED),))
             await trio.sleep(PLACING_SECONDS)
         serving = cluster.nodes[0].services
         with cluster.nodes[0].clocks.worn():

@@ -15,7 +15,7 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cards import card_with, model_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
 from meshinfer.planning.costs.measured import node_rates
@@ -27,7 +27,8 @@ from meshinfer.planning.workload import Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import EngineDevice
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.placement import Placement
 from meshinfer.topology.speed import KindSpeed, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.records import PromptOutline
 from meshinfer.wire.runner_control import LoadSeat
@@ -66,14 +67,14 @@ class _Machine:
 
     def equip(self, card: NodeCard, *, has_llama: bool) -> NodeCard:
         ram, speeds = self.ram_gib * GIB, _speeds(self.chip)
-        card = replace(card, accelerator=self.chip, memory_total_bytes=ram, runner_overhead_bytes=200 * MIB)
+        card = card_with(card, accelerator=self.chip, memory_total_bytes=ram, runner_overhead_bytes=200 * MIB)
         if self.is_mac:
             usable = ram * 3 // 4 if self.ram_gib > 32 else ram * 2 // 3
-            card = replace(card, platform="Darwin", speeds=speeds, extras=("vlm",))
-            device = EngineDevice("MTL0", self.chip, "Metal", usable, shares_ram=True, speeds=speeds)
+            card = card_with(card, platform="Darwin", speeds=speeds, extras=("vlm",))
+            device = EngineDevice("MTL0", self.chip, "Metal", usable, shares_ram=True, speeds=speeds, engine="llama")
         else:
             usable, device = ram - 4 * GIB, gpu(0, 12 * GIB, speeds)
-            card = replace(card, computes_float32=True, keeps_weights=True, speeds=_speeds("CPU"))
+            card = card_with(card, computes_float32=True, keeps_weights=True, speeds=_speeds("CPU"))
         card = replace(card, memory_usable_bytes=usable * 9 // 10)
         return with_llama(card, cpu(ram, _speeds("CPU")), device) if has_llama else card
 
@@ -223,5 +224,5 @@ class Household(TimedMesh):
         if card.engines:
             assert len(layers) == seat.layers, "shared prefills on llama.cpp are not modelled"
             return offload_stage(node, self.model, placement, seat).speed
-        work = model_work(card, node.arithmetic, placement.activations)
+        work = model_work(card, node.main_device.arithmetic, placement.activations)
         return StageSpeed(layers.start, layers.stop, (node_rates(node, card).layers,), work=work)

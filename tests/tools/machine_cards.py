@@ -6,15 +6,17 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import model_card, node_card
-from meshinfer.planning.capacity.offload_memory import GPU_CONTEXT_BYTES, host_cache_bytes
+from meshinfer.extras.simulator.cards import card_with, model_card, node_card
+from meshinfer.node.this_node import ThisNode
+from meshinfer.planning.capacity.offload_memory import host_cache_bytes
 from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, EngineDevice, MemoryPool
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.devices import CPU_DEVICE, EngineDevice, MemoryPool, ModelFault
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE, profile_of
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 
 KIND = "q4_k"
+LLAMA_ALONE, BOTH = (LLAMA_ENGINE,), (DEFAULT_ENGINE, LLAMA_ENGINE)
 _BYTES_PER_WEIGHT = 4.5 / 8
 
 
@@ -25,20 +27,24 @@ def speeds(stream_gb: float, gflops: float, kind: str = KIND) -> tuple[KindSpeed
 
 
 def cpu(ram_bytes: int, measured: tuple[KindSpeed, ...] = ()) -> EngineDevice:
-    return EngineDevice(CPU_DEVICE, "CPU", "CPU", ram_bytes, shares_ram=True, speeds=measured)
+    return EngineDevice(CPU_DEVICE, "CPU", "CPU", ram_bytes, shares_ram=True, speeds=measured, engine="llama")
 
 
 def with_llama(node: NodeCard, *devices: EngineDevice) -> NodeCard:
     """The node with llama.cpp on these devices. Nine tenths of a discrete GPU are usable."""
     own = (each for each in devices if not each.shares_ram)
     pools = tuple(MemoryPool(each.pool, each.memory_bytes, each.memory_bytes * 9 // 10) for each in own)
-    return replace(node, engines=(DEFAULT_ENGINE, LLAMA_ENGINE), extras=(LLAMA_ENGINE,), devices=devices, pools=pools)
+    return replace(node, engines=(DEFAULT_ENGINE, LLAMA_ENGINE), extras=(LLAMA_ENGINE,), pools=pools).with_devices(
+        "llama", devices
+    )
 
 
 def gpu(index: int, memory_bytes: int, measured: tuple[KindSpeed, ...] = (), name: str = "Radeon") -> EngineDevice:
     """A discrete GPU."""
     device_id = f"Vulkan{index}"
-    return EngineDevice(device_id, name, "Vulkan", memory_bytes, shares_ram=False, pool=device_id, speeds=measured)
+    return EngineDevice(
+        device_id, name, "Vulkan", memory_bytes, shares_ram=False, pool=device_id, speeds=measured, engine="llama"
+    )
 
 
 def _machine(name: str, usable_bytes: int, **more: Any) -> NodeCard:
@@ -48,7 +54,9 @@ def _machine(name: str, usable_bytes: int, **more: Any) -> NodeCard:
 def macbook(name: str = "macbook") -> NodeCard:
     """24 GB. Both engines are equally fast on its GPU."""
     node = _machine(name, 14 * GIB, accelerator="Apple M3", platform="Darwin", speeds=speeds(90, 3000, "q4g32"))
-    metal = EngineDevice("MTL0", "Apple M3", "Metal", 16 * GIB, shares_ram=True, speeds=speeds(90, 3000))
+    metal = EngineDevice(
+        "MTL0", "Apple M3", "Metal", 16 * GIB, shares_ram=True, speeds=speeds(90, 3000), engine="llama"
+    )
     return with_llama(node, cpu(24 * GIB, speeds(55, 300)), metal)
 
 
@@ -73,12 +81,23 @@ def windows_laptop(name: str = "win") -> NodeCard:
 
 def without_llama(node: NodeCard) -> NodeCard:
     """The node before `meshinfer engine install`."""
-    return replace(node, engines=(DEFAULT_ENGINE,), extras=(), devices=(), pools=())
+    return replace(node, engines=(DEFAULT_ENGINE,), extras=(), pools=()).with_devices("llama", ())
 
 
 def unmeasured(node: NodeCard) -> NodeCard:
     """The node right after its first start."""
-    return replace(node, speeds=(), devices=tuple(replace(each, speeds=()) for each in node.devices))
+    return node.with_each_device(lambda each: replace(each, speeds=()))
+
+
+def announce_main(this_node: ThisNode, **changes: Any) -> None:
+    """Change a running node's main device, with the arguments of `card_with`."""
+    this_node.announce(devices=card_with(this_node.own_card(), **changes).devices)
+
+
+def with_fault(node: NodeCard, device_id: str, model_digest: str) -> NodeCard:
+    """The node after that GPU has computed the model wrongly."""
+    faults = (ModelFault(model_digest),)
+    return node.with_each_device(lambda each: replace(each, faults=faults) if each.device_id == device_id else each)
 
 
 def with_mixed_engines(node: NodeCard) -> NodeCard:
@@ -89,7 +108,11 @@ def with_mixed_engines(node: NodeCard) -> NodeCard:
     kind, beside = int(node.name.removeprefix("node")) % 3, host_cache_bytes(0)
     if kind == 0:
         return node
-    devices = (cpu(GIB), gpu(0, (GPU_CONTEXT_BYTES + 22 * MIB) * 10 // 9)) if kind == 2 else (cpu(GIB),)
+    devices = (
+        (cpu(GIB), gpu(0, (profile_of(LLAMA_ENGINE).gpu_context_bytes + 22 * MIB) * 10 // 9))
+        if kind == 2
+        else (cpu(GIB),)
+    )
     ram = beside + (14 if kind == 2 else 30) * MIB
     return replace(with_llama(node, *devices), engines=(LLAMA_ENGINE,), memory_usable_bytes=ram)
 

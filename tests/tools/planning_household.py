@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 from urllib.parse import urlencode
 
 from meshinfer.base.ids import NodeId
+from meshinfer.extras.simulator.cards import card_with
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.phantoms import WEIGHT_KIND
 from meshinfer.planning.model_card import ModelCard
@@ -42,7 +42,7 @@ class PlanningHousehold(Cluster):
         laptop, models = self.laptops[index], card.models if index < self._first_count else ()  # a new one has no files
         speeds = (KindSpeed(WEIGHT_KIND, USUAL_SPEED.slower(1 / laptop.speed)),)
         memory = {"memory_usable_bytes": laptop.memory_bytes, "memory_total_bytes": 2 * laptop.memory_bytes}
-        return replace(card, speeds=speeds, models=models, **memory)
+        return card_with(card, speeds=speeds, models=models, **memory)
 
     async def get(self, path: str, **query: Any) -> HttpReply:
         return await self.call("GET", f"{path}?{urlencode(query, doseq=True)}")

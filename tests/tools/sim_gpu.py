@@ -12,7 +12,7 @@ from meshinfer.machine.device_trials import TriedDevice
 from meshinfer.machine.layer_checks import CheckPorts
 from meshinfer.machine.layer_jobs import DeviceCheck
 from meshinfer.machine.model_verdicts import ModelVerdicts
-from meshinfer.seats.device_faults import MAIN_GPU
+from meshinfer.topology.devices import MAIN_GPU
 from meshinfer.wire.layer_check import LM_HEAD, CheckedPart, CheckOrder, StepError
 
 FAULT = "layer 1 (attention) differs from the CPU by 90% in a decode step"

@@ -19,6 +19,7 @@ import trio
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
 from meshinfer.engine.interface import CacheSize
+from meshinfer.extras.simulator.cards import card_with
 from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.engine import FakeSpeed
@@ -32,8 +33,9 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.prefix_cache.blocks import BlockName, KvBlock
 from meshinfer.prefix_cache.store import BlockStore
-from meshinfer.topology.card import Arithmetic, KindSpeed, NodeCard
-from meshinfer.topology.speed import LinkSpeed, NodeSpeed
+from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.speed import KindSpeed, LinkSpeed, NodeSpeed
 from meshinfer.transport.piece_channel import pacing_seconds
 from meshinfer.wire.blocks import BlockList, ListBlocks
 from meshinfer.wire.frames import Frame
@@ -210,11 +212,7 @@ class TimedMesh(Cluster):
     def _equipped(self, card: NodeCard) -> NodeCard:
         laptop = self.laptops[int(card.name.removeprefix("node"))]
         speeds = (KindSpeed(WEIGHT_KIND, USUAL_SPEED.slower(1 / laptop.speed)),)
-        card = replace(
-            card,
-            speeds=speeds,
-            memory_usable_bytes=laptop.memory_bytes,
-        )
+        card = card_with(card, speeds=speeds, memory_usable_bytes=laptop.memory_bytes)
         self._speeds[card.node_id] = node_rates(card, self.model).layers
         return card
 

@@ -8,11 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
-from meshinfer.extras.simulator.cards import node_card
-from meshinfer.topology.card import KindSpeed
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Coordinate, Link
-from meshinfer.topology.speed import NodeSpeed
+from meshinfer.topology.speed import KindSpeed, NodeSpeed
 from tests.planning.planning_cases import topologies
 
 
@@ -59,7 +58,7 @@ def test_newest_link_of_a_pair_is_used(measured):
 )
 def test_digest_covers_everything_that_plans_depend_on(change):
     ada, bea = node_card("ada"), node_card("bea")
-    assert Topology.of([replace(ada, **change), bea], []).digest != Topology.of([ada, bea], []).digest
+    assert Topology.of([card_with(ada, **change), bea], []).digest != Topology.of([ada, bea], []).digest
 
 
 @pytest.mark.parametrize("change", ["message_seconds", "bandwidth_bytes_per_second", "loss", "channel_rtt_seconds"])
@@ -97,7 +96,7 @@ def test_load_takes_cores_from_an_engine_that_uses_all(cores, load, slowdown):
 @pytest.mark.parametrize("change", [{"name": "other"}, {"version": 9}, {"load": 3.0}])
 def test_digest_ignores_what_plans_do_not_depend_on(change):
     ada = node_card("ada")
-    assert Topology.of([replace(ada, **change)], []).digest == Topology.of([ada], []).digest
+    assert Topology.of([card_with(ada, **change)], []).digest == Topology.of([ada], []).digest
 
 
 def test_digest_ignores_noise_in_the_third_digit():

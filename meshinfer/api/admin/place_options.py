@@ -29,8 +29,9 @@ from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.text.text_process import vocabulary_difference
+from meshinfer.topology.engines import parse_engine_choice
 from meshinfer.topology.kv_format import parse_kv_choice
-from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Reservation, Strategy, parse_engine_choice
+from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Reservation, Strategy
 from meshinfer.wire.messages import Place
 
 # The keys allowed beside `placement` in POST /instance. Most are preview fields that are accepted and ignored, so that

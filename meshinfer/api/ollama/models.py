@@ -43,7 +43,6 @@ from meshinfer.text.files import read_object, stored_recipe, template_sources
 from meshinfer.text.interface import Recipe
 from meshinfer.text.templates.infill import can_infill
 from meshinfer.text.text_process import template_texts, writes_unknown_calls
-from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.model_records import ModelSettings
 
 VERSION = "0.40.0"
@@ -134,7 +133,7 @@ class OllamaModelsApi(Endpoints):
         ready = [one for one in self._backend.instances() if one.state == "ready" and one.placement.model_id in held]
         cards = await self._cards({one.placement.model_id for one in ready})
         nodes = self._backend.topology().nodes
-        accelerated = {card.node_id for card in nodes if not card.accelerator.casefold().startswith("cpu")}
+        accelerated = {card.node_id for card in nodes if not card.main_device.name.casefold().startswith("cpu")}
         by_id = {one.instance_id: one for one in ready}
         left = await facts_in_time(lambda key: self._backend.seconds_until_unload(by_id[key]), by_id)
         models: list[dict[str, Any]] = []
@@ -281,7 +280,7 @@ def _resident_bytes(instance: Instance, node_ids: set[NodeId] | None = None) -> 
     total = 0
     for seat, report in zip(instance.placement.seats, instance.reports, strict=True):
         layers = seat.layers
-        if node_ids is not None and instance.placement.engine_of(seat) == LLAMA_ENGINE:
+        if node_ids is not None and instance.placement.profile_of(seat).offloads:
             layers = seat.offload.gpu_layers
         elif node_ids is not None and seat.node_id not in node_ids:
             layers = 0

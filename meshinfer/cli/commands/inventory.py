@@ -150,7 +150,7 @@ def ps(
 
 def _processor(seat: SeatAnswer, node: NodeAnswer, *, verbose: bool) -> str:
     """The device on which a seat computes. `verbose` adds the engine, the CPU's name and the experts' location."""
-    from meshinfer.topology.placement import LLAMA_ENGINE, engine_title
+    from meshinfer.topology.engines import LLAMA_ENGINE, engine_title
 
     runs_on: str = seat.get("runs_on") or node.get("accelerator", "?")
     if verbose:

@@ -39,7 +39,7 @@ from meshinfer.system.native import llama_kernels
 from meshinfer.system.network.local_network import port_obstacle
 from meshinfer.system.privacy import private_temporary
 from meshinfer.topology.devices import EngineDevice
-from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE
 
 LITTLE_DISK_BYTES = 5 * GIB
 """Free disk space below which a notice is shown. A model of 8 billion parameters at 4 bits takes 4.5 GiB."""

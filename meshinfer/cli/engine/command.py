@@ -26,7 +26,7 @@ app = App(help="List the engines, and install llama.cpp as a second one.", no_ar
 def list_engines(as_json: JsonOption = False) -> None:
     """List the engines, and whether this machine has them."""
     from meshinfer.cli.engine.install import installed_backend
-    from meshinfer.topology.placement import DEFAULT_ENGINE
+    from meshinfer.topology.engines import DEFAULT_ENGINE
 
     backend = installed_backend()
     mlx = next((each.version for each in metadata.distributions(name="mlx")), "")

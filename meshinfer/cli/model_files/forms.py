@@ -38,8 +38,8 @@ from meshinfer.models.forms import (
 from meshinfer.planning.failover.disk_repair import LEAST_TOKENS_PER_SECOND
 from meshinfer.planning.files.form_choice import WORTH_REMINDING
 from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
 
 _WHAT_FITS = "`meshinfer models list` shows what fits"
 _ENGINE_FOR = {MLX_FORM: DEFAULT_ENGINE, GGUF_FORM: LLAMA_ENGINE}
@@ -203,7 +203,7 @@ def advise_if_slow(
     chosen = chosen_forms(url, api_key, home, model, _ENGINE_FOR.get(wanted, "")).get(model) if can_ask() else None
     if chosen and chosen.offer and not 0 < chosen.gain < WORTH_REMINDING and (use_disk or not chosen.from_disk):
         _offer_for_stored(chosen, _extra_for_here(chosen, url, api_key), home, api_key, use_disk)
-    elif (own := own_card(home)).arithmetic.converts_weights or own.idle_gpu_bytes is not None:
+    elif (own := own_card(home)).main_device.arithmetic.converts_weights or own.idle_gpu_bytes is not None:
         with suppress(MeshinferError):
             for remark in get(url, api_key, "/instance/previews", {"model_id": model}).get("remarks", []):
                 if remark["has_layers"] and remark["node_id"] in _own_ids(url, api_key):

@@ -52,8 +52,8 @@ from meshinfer.planning.model_card import MTP_SESSIONS
 from meshinfer.prefix_cache.blocks import KvBlock, Pieces
 from meshinfer.system.hardware.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.topology.kv_format import KvFormat
-from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl

@@ -9,7 +9,10 @@ from typing import Any
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
+from meshinfer.topology.devices import listed, main_device
+from meshinfer.topology.engines import DEFAULT_ENGINE
 
 MODEL_ID = ModelId("phantom/model")
 MODEL_DIGEST = "c0ffee" * 8
@@ -22,7 +25,7 @@ def node_card(
     holds: Iterable[tuple[ModelId, str]] = ((MODEL_ID, MODEL_DIGEST),),
     **more: Any,
 ) -> NodeCard:
-    """A card of a node whose name and id are `name`. `more` sets further fields."""
+    """A card of a node whose name and id are `name`. `more` sets further fields, as in `card_with`."""
     card = NodeCard(
         node_id=NodeId(name),
         incarnation=1,
@@ -32,17 +35,30 @@ def node_card(
         addresses=("192.0.2.1:4001",),
         api_url="",
         platform="phantom",
-        accelerator="phantom",
+        devices=listed([main_device("phantom", Arithmetic.AS_STORED, "phantom")]),
         cpu_cores=8,
         memory_total_bytes=free_bytes * 2,
         memory_usable_bytes=free_bytes,
         memory_promised_bytes=0,
         runner_overhead_bytes=0,
-        computes_float32=False,
         load=0.0,
         models=tuple(HeldModel(model_id, digest, 1) for model_id, digest in holds),
     )
-    return replace(card, **more)
+    return card_with(card, **more)
+
+
+def card_with(card: NodeCard, /, **changes: Any) -> NodeCard:
+    """A copy of `card` with other fields, or with another main device.
+
+    `accelerator`, `computes_float32`, `keeps_weights`, `compute_capability` and `speeds` describe the main device.
+    """
+    old = card.main_device
+    computes_float32 = changes.pop("computes_float32", old.is_cpu)
+    arithmetic = Arithmetic.of(computes_float32, changes.pop("keeps_weights", old.arithmetic.has_kernels))
+    name, capability = changes.pop("accelerator", old.name), changes.pop("compute_capability", old.capability)
+    main = main_device(name, arithmetic, changes.get("platform", card.platform), capability)
+    main = replace(main, speeds=changes.pop("speeds", old.speeds), faults=old.faults)
+    return replace(card.with_devices(DEFAULT_ENGINE, [main]), **changes)
 
 
 def model_card(

@@ -168,7 +168,9 @@ def by_flops(topology: Topology, card: ModelCard, workload: Workload) -> Placeme
     """
     nodes = list(topology.nodes)
     while nodes:
-        flops = [int(max((each.speed.flops_per_second for each in node.speeds), default=1.0)) for node in nodes]
+        flops = [
+            int(max((each.speed.flops_per_second for each in node.main_device.speeds), default=1.0)) for node in nodes
+        ]
         layers = in_proportion(card.layer_count, flops)
         for _ in range(card.layer_count):
             placement = _placement(card, workload, nodes, layers)

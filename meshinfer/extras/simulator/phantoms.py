@@ -26,10 +26,9 @@ from meshinfer.planning.costs.cost import ModelWork
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import CHANNEL_PROBE_BYTES, Link, off_the_wire
-from meshinfer.topology.speed import LinkSpeed, NodeSpeed
+from meshinfer.topology.speed import KindSpeed, LinkSpeed, NodeSpeed
 
 SOFTWARE_SECONDS = 50e-6
 """CPU time of a message at both ends: measured over TLS on loopback, 0.05 ms p50 for a 4 KB frame and its reply."""

@@ -20,9 +20,9 @@ from meshinfer.extras.simulator.clocks import (
 from meshinfer.extras.simulator.cluster import Cluster, SimNode, at_once
 from meshinfer.extras.simulator.engine import FakeSpeed, Step
 from meshinfer.extras.simulator.guarantees import Reading, rest_violations, trace_violations
-from meshinfer.planning.capacity.offload_memory import GPU_CONTEXT_BYTES
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 
 REST_SECONDS = 5.0
 """Time after the last response and fault within which the nodes must return to their previous state."""
@@ -110,7 +110,9 @@ class StepWitness:
             self.over_budget |= {f"{node} held {size} bytes" for node, size in held.items() if size > NODE_BYTES}
             for (node_id, device_id), size in (+on_gpus).items():
                 node = self.cluster.node_of(node_id)
-                if node and size + GPU_CONTEXT_BYTES > node.services.this_node.own_card().usable_bytes(device_id):
+                if node and size + profile_of(
+                    LLAMA_ENGINE
+                ).gpu_context_bytes > node.services.this_node.own_card().usable_bytes(device_id):
                     self.over_budget.add(f"{node_id} held {size} bytes on {device_id}")
             await trio.sleep(0.05)
 

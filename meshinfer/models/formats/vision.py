@@ -28,7 +28,7 @@ from meshinfer.models.formats.own_code import names_code
 from meshinfer.models.formats.safetensors import TensorHeader, read_tensor_headers
 from meshinfer.models.formats.weight_files import find_weight_files, spans_of
 from meshinfer.planning.model_card import MAX_MTP_SPANS, TYPICAL_IMAGE_SIZE, TensorBytes, VisionCard
-from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.wire.images import MAX_IMAGE_PIXELS, MAX_IMAGE_TOKENS
 
 log = logging.getLogger(__name__)

@@ -141,7 +141,7 @@ class PoolGrowth:
         subject = f"a conversation of {tokens} tokens with {model_id}" if tokens > 1 else model_id
         if not await fits(best):
             faulty = [each.node_id for each in best if has_faults(each, card)]
-            if faulty and await fits([replace(each, model_faults=()) for each in best]):
+            if faulty and await fits([each.trusting for each in best]):
                 return refusal_error(needs_faulty_gpus(Topology.of(best, ()), card, faulty))
             names = format_list(sorted(unseen)[:8])
             if not names or tokens > context_limit(card):

@@ -230,6 +230,11 @@ class Restorations:
 def _facts(among: Topology, card: ModelCard) -> Hashable:
     """Summarise the nodes' rounded free memory, speeds and models. A failed search is repeated when these change."""
     return tuple(
-        (node.node_id, round(_MEMORY_STEPS * math.log2(1 + free_for(node, card))), node.speeds, len(node.models))
+        (
+            node.node_id,
+            round(_MEMORY_STEPS * math.log2(1 + free_for(node, card))),
+            node.main_device.speeds,
+            len(node.models),
+        )
         for node in among.nodes
     )

@@ -36,7 +36,7 @@ from meshinfer.placement.moves.gate import LOOK_SECONDS, MOVE_SECONDS, MoveBacko
 from meshinfer.placement.planner_service import PlannerService
 from meshinfer.planning.costs.all_reduce import group_delay_seconds
 from meshinfer.planning.costs.cost import worth_moving
-from meshinfer.planning.costs.measured import has_device_speeds, has_speeds
+from meshinfer.planning.costs.measured import has_speeds
 from meshinfer.planning.devices.engine_choice import is_measured
 from meshinfer.planning.devices.engines import DEFAULT_ALONE
 from meshinfer.planning.failover.repair import uses_any
@@ -165,7 +165,9 @@ class SlowPlacements:
             instance.state == "ready"
             and not placement.is_fixed
             and not placement.embedder  # an embedder gets more instances instead of moving
-            and (len(node.staying()) > 1 or bool(node.own_card().devices))  # a lone node may change engine or devices
+            and (
+                len(node.staying()) > 1 or len(node.own_card().engine_devices) > 1
+            )  # a lone node may change engine or devices
             and node.plans_for(placement.model_id)
             and not self._planner.known.is_extra(instance)
         )
@@ -186,10 +188,8 @@ class SlowPlacements:
             self._this_node.dormancy.note_activity()  # an idle mesh would measure its links too slowly
         quiet_since = now if watched.quiet_since is None else watched.quiet_since
         own = (topology.by_id[node] for node in placement.node_ids if node in topology.by_id)
-        speeds = (
-            [(card.speeds, card.devices, card.slowdown, card.group_delays) for card in own] if instance.sessions else []
-        )
-        measured = {card.node_id for card in topology.nodes if card.speeds}
+        speeds = [(card.devices, card.slowdown, card.group_delays) for card in own] if instance.sessions else []
+        measured = {card.node_id for card in topology.nodes if card.main_device.speeds}
         facts = measured, typical_sizes(topology, placement.model_id), speeds, better
         if facts == watched.facts and now < watched.plan_at:
             return None
@@ -229,7 +229,7 @@ class SlowPlacements:
         unmeasured = {
             each.node_id
             for each in topology.nodes
-            if not has_speeds(each) and not any(has_device_speeds(each, device) for device in each.devices)
+            if not any(has_speeds(each, device) for device in each.engine_devices)
         }
         replicas = {each for other in node.instances_of(placement.model_id) for each in other.placement.node_ids}
         unsteady = node.mesh.doubtful().union(self._planner.node_waits.absences().returning(trio.current_time()))

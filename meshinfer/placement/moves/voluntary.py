@@ -175,7 +175,9 @@ class VoluntaryMoves:
                 dormancy = self._node.dormancy
                 is_stale = dormancy.is_dormant and trio.current_time() >= dormancy.woke_at + _REFRESH_SECONDS
                 if move.kind == "restore":  # retried for days, so wake idle nodes only to refresh free GPU memory
-                    is_stale &= any(each.pools or each.has_discrete_gpu for each in self._node.mesh.topology().nodes)
+                    is_stale &= any(
+                        each.pools or each.main_device.is_discrete for each in self._node.mesh.topology().nodes
+                    )
                 if is_stale or move.nodes != backoff.tried[0]:
                     await wake_mesh(self._node)
                 backoff.tried = move.nodes, trio.current_time()

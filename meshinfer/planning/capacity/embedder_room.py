@@ -6,20 +6,21 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, seat_memory
-from meshinfer.planning.capacity.offload_memory import devices_for
-from meshinfer.planning.devices.engines import BOTH, engines_on
+from meshinfer.planning.devices.engines import usable_devices
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, DeviceLayers, Offload, Placement, Seat
+from meshinfer.topology.engines import profile_of
+from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
 
 
 def embedder_placements(node: NodeCard, card: ModelCard, forced: str) -> Iterator[Placement]:
-    """Yield a whole-model placement for each engine and device of the node, MLX first."""
-    whole, engines = Seat(node.node_id, 0, card.layer_count), engines_on(node, card, (forced,) if forced else BOTH)
-    seats = [whole] if DEFAULT_ENGINE in engines else []
-    for device in devices_for(node, card) if LLAMA_ENGINE in engines else ():
+    """Yield a whole-model placement for each engine and device of the node, the preferred first."""
+    whole, seats = Seat(node.node_id, 0, card.layer_count), list[Seat]()
+    for device in usable_devices(node, card, (forced,) if forced else None):
         gpus = () if device.is_cpu else (DeviceLayers(device.device_id, card.layer_count),)
-        seats.append(replace(whole, engine=LLAMA_ENGINE, offload=Offload(gpus)))
+        seats.append(
+            replace(whole, engine=device.engine, offload=Offload(gpus)) if profile_of(device.engine).offloads else whole
+        )
     model = card.model_id, card.digest, card.layer_count
     for seat in seats:
         tokens = card.max_context_tokens or 1

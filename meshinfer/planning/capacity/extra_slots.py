@@ -13,14 +13,13 @@ from dataclasses import replace
 from functools import partial
 
 from meshinfer.planning.capacity.memory import seat_memory, with_usable
-from meshinfer.planning.capacity.offload_memory import MAX_SLOTS
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import DIRECT, Placement
 
 _LEAST_GAIN = 1.05
 """Minimum predicted throughput gain for doubling an instance's slots. Each doubling also slows every response."""
@@ -82,10 +81,10 @@ def best_extra_slots(
     if placement.channel != DIRECT:
         return placement.extra_slots
     most = min(placement.max_concurrency, placement.pool_tokens // max(_LEAST_SLOT_TOKENS, session_tokens))
-    if LLAMA_ENGINE in placement.engines:
-        engine = card.on_engine(LLAMA_ENGINE)
-        most = 0 if engine and engine.cache_per_sequence else min(most, MAX_SLOTS)
-        most = min(most, *(seat.offload.max_decode_rows(seat.layers) or most for seat in placement.seats))
+    for seat in placement.seats:
+        support = card.on_engine(placement.engine_of(seat))
+        most = 0 if support and support.cache_per_sequence else min(most, placement.profile_of(seat).max_slots)
+        most = min(most, seat.offload.max_decode_rows(seat.layers) or most)
     nodes = without_extra_slots(card, placement, nodes, chunk_tokens)
     rate = partial(_tokens_per_second, card, topology, session_tokens, chunk_tokens)
 

@@ -32,7 +32,7 @@ from meshinfer.planning.costs.chunks import LARGEST_CHUNK_TOKENS, uploads_expert
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.devices.disk_experts import slot_counts
 from meshinfer.planning.devices.engine_choice import best_engines, with_disk_advice
-from meshinfer.planning.devices.engines import DEFAULT_ALONE, combinations, engines_of, on_engines
+from meshinfer.planning.devices.engines import combinations, engines_of, offloading, on_engines
 from meshinfer.planning.model_card import ModelCard, with_vision, without_mtp
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview, SeatMemory
 from meshinfer.planning.problem import memory_in_turn
@@ -41,8 +41,9 @@ from meshinfer.planning.reports import engine_texts, plan_texts, preview_texts
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import Placement
 
 Search = Callable[[PlanQuery], Preview]
 Permit = Callable[[Constraints], Constraints]
@@ -188,17 +189,15 @@ def memory_with_encoder(
 
 
 def _choose_engines(query: PlanQuery, search: Search) -> Preview:
-    """Run every seat with MLX, unless llama.cpp is needed or clearly faster."""
+    """Run every seat with the default engine, unless another is needed or clearly faster."""
     card, constraints = query.card, query.constraints
-    tried = combinations(card, query.topology.nodes, card.vision.engine if card.vision else constraints.engine)
-    if not tried:
+    forced = card.vision.engine if card.vision else constraints.engine
+    if not (able := [each for each in engines_of(card) if forced in {"", each}]):
         return preview_texts.refused("engine", engine_texts.no_engine(card, constraints.engine))
-    if tried != [DEFAULT_ALONE] and (
-        why := engine_texts.beyond_llama(card, query.workload.concurrency, constraints.strategy, constraints.channel)
-    ):
-        if DEFAULT_ALONE not in tried:
-            return preview_texts.refused("engine", why)
-        tried = [DEFAULT_ALONE]
+    asked = query.workload.concurrency, constraints.strategy, constraints.channel
+    limits = {each: why for each in able if (why := engine_texts.beyond_engines(card, (each,), *asked))}
+    if not (tried := combinations(card, query.topology.nodes, forced, limits)):
+        return preview_texts.refused("engine", limits[able[0]])
     previews = [search(replace(query, card=on_engines(card, each), engines=each)) for each in tried]
     return best_engines(query.topology, previews)
 
@@ -209,7 +208,7 @@ def _choose_disk_experts(query: PlanQuery, search: Search) -> Preview:
     is_permitted = constraints.disk_experts == "now"
     in_memory = search(query.constrained(disk_experts="last") if is_permitted else query)
     slots = slot_counts(card)
-    if not (slots or (LLAMA_ENGINE in engines_of(card) and any(it.experts for it in card.layers))):
+    if not (slots or (offloading(engines_of(card)) and any(it.experts for it in card.layers))):
         return in_memory
     best = in_memory
     if is_permitted:

@@ -3,7 +3,7 @@
 `seat_memory` is the reference. The planner uses it for the placements that it proposes, and a node that is asked for a
 lease recomputes it with its own numbers, so neither has to trust the other. `RangeNeeds` gives the same sum for any
 layer range of one model in constant time, for the searches; a property test checks that both agree. This module models
-MLX; `offload_memory` models llama.cpp.
+the default engine; `offload_memory` models the others.
 
 The sessions share a KV pool of context × concurrency tokens, and one may take all of it. The estimate assumes that all
 slots hold sessions of equal length. That is the worst case, because each session has its own sliding windows and
@@ -38,7 +38,7 @@ from meshinfer.planning.vlm_types import has_plain_attention
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.placement import EXPERT_READ_BUFFERS, LLAMA_ENGINE, PREFILL_CHUNK_TOKENS, Placement
+from meshinfer.topology.placement import EXPERT_READ_BUFFERS, PREFILL_CHUNK_TOKENS, Placement
 
 DRAFT_CHUNK_TOKENS = 256
 """Prefill chunk size of a draft model. Its sliding-window caches hold one such chunk in addition to the window."""
@@ -93,12 +93,12 @@ def seat_memory(
     because only the caller knows whether that seat is unloaded first.
     """
     seat = placement.seats[seat_index]
-    if placement.engine_of(seat) == LLAMA_ENGINE:
-        needs = offload_needs(card, placement, prefill_chunk_tokens)
+    if placement.profile_of(seat).offloads:
+        needs = offload_needs(placement.engine_of(seat), card, placement, prefill_chunk_tokens)
         return needs.seat_memory(seat.start, seat.end, seat.offload, node)
     card = with_draft_window(with_vision(card, wanted=placement.vision))
     prefill_chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
-    arithmetic, kv_format = node.arithmetic, placement.kv_format
+    arithmetic, kv_format = node.main_device.arithmetic, placement.kv_format
     card = with_kv_format(card, kv_format)
     weights = card.weight_bytes(seat.start, seat.end, arithmetic)
     if card.embedder:
@@ -126,7 +126,9 @@ def seat_memory(
     is_alone = seat.start == card.layer_count - 1 and seat.ranks == 1
     peak = partial(activation_bytes, card, context, concurrency, arithmetic, chunk)
     shrinks = placement.shrinks_chunks
-    working = peak(has_only_last_layer=is_alone, lacks_fused_prefill=node.lacks_fused_prefill, shrinks_chunks=shrinks)
+    working = peak(
+        has_only_last_layer=is_alone, lacks_fused_prefill=node.main_device.lacks_fused_prefill, shrinks_chunks=shrinks
+    )
     return SeatMemory(
         node_id=node.node_id,
         weight_bytes=weights + draft_weights + head_weights + vision_weights,
@@ -141,13 +143,13 @@ def seat_memory(
     )
 
 
-def offload_needs(card: ModelCard, placement: Placement, prefill_chunk_tokens: int) -> OffloadNeeds:
-    """Build llama.cpp's memory model for `placement`, with its KV pool, MTP head, vision encoder and snapshots."""
+def offload_needs(engine: str, card: ModelCard, placement: Placement, prefill_chunk_tokens: int) -> OffloadNeeds:
+    """Build an engine's memory model for `placement`, with its KV pool, MTP head, vision encoder and snapshots."""
     card = with_draft_window(with_vision(card, wanted=placement.vision))
     chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     pool = placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format
     return OffloadNeeds(
-        card if placement.mtp else without_mtp(card), *pool, placement.snapshots, placement.rollback_tokens
+        engine, card if placement.mtp else without_mtp(card), *pool, placement.snapshots, placement.rollback_tokens
     )
 
 

@@ -1,10 +1,11 @@
-"""Memory that a seat of llama.cpp needs on each device and in each pool (`topology.devices`).
+"""Memory that a seat of an offloading engine needs on each device and in each pool (`topology.devices`).
 
     each device   its layers' weights as stored, their KV caches and states, a compute buffer, and any expert cache
     last device   also the LM head and its logits, and the draft model, MTP head and vision encoder
     the RAM       also the embedding, experts that the CPU computes, snapshots, replay logs and parked conversations
 
-llama.cpp allocates all of it when it loads the layers. The planner tries thousands of offloads, so layer sizes are
+The engine allocates all of it when it loads the layers. The buffers are modelled on llama.cpp's, and sized by the
+engine's profile. The planner tries thousands of offloads, so layer sizes are
 stored as prefix sums, which give any range's size in constant time.
 """
 
@@ -32,32 +33,19 @@ from meshinfer.planning.model_card import (
 from meshinfer.planning.plan import PoolMemory, SeatMemory
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, EngineDevice
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, EngineDevice, cpu_device
+from meshinfer.topology.engines import profile_of
 from meshinfer.topology.kv_format import GROUP, KvFormat, stored_bytes_per_element
-from meshinfer.topology.placement import LLAMA_ENGINE, Offload
+from meshinfer.topology.placement import Offload
 
 ARITHMETIC = Arithmetic.FLOAT32_OVER_STORED
-"""On every device, llama.cpp keeps weights as they are in the file, and its activations are float32."""
-MAX_SLOTS = 254
-"""Maximum concurrent sessions. A llama.cpp context has at most 256 sequences, and the engine needs two spare."""
-GPU_CONTEXT_BYTES = 300 * MIB
-"""Estimated memory of the driver's context and kernels on a discrete GPU."""
+"""On every device, an offloading engine keeps weights as they are in the file, and its activations are float32."""
 SPARE_LOGIT_ROWS = 16
 """Extra rows in the logits buffer for verifying draft tokens, in addition to one row per session."""
-LAST_STAGE_LOGITS = 4
-"""On the last stage of a split model, llama.cpp's output buffer is this many times the size of the logits."""
 MTP_TOKENS = MTP_WINDOW_TOKENS + (MTP_SESSIONS - 1) * MTP_SHARED_WINDOW_TOKENS
 """The windows of all sessions together."""
 MTP_CHUNK_TOKENS = 128
 """Chunk size with which an MTP head fills its KV cache. A larger chunk would need a larger compute buffer."""
-ALWAYS_TIED = frozenset({"bitnet", "cohere2", "command-r", "gemma", "gemma2", "openelm", "plm", "zonos3"})
-"""Model types for which llama.cpp loads no separate LM head, so that a last stage also holds the embedding in RAM."""
-ROLLING_BACK = frozenset({
-    "glm5-next", "lfm2", "lfm2moe", "nemotron_h", "nemotron_h_moe", "qwen35", "qwen35moe", "qwen4exp",
-})  # fmt: skip
-"""Model types for which llama.cpp can keep a recurrent state for each draft token (`Placement.rollback_tokens`)."""
-_REPACKED_KINDS = frozenset({"q2_k", "q4_0", "q4_k", "iq4_nl", "mxfp4_gguf"})
-"""On x86, llama.cpp rearranges matrices of these formats. A tied LM head is then a second copy of the embedding."""
 _FLOAT_BYTES = 4
 
 
@@ -66,19 +54,19 @@ def host_cache_bytes(pool_bytes: int) -> int:
     return max(32 * MIB, pool_bytes // 8)
 
 
-def llama_devices(node: NodeCard) -> tuple[EngineDevice, ...]:
-    """The node's devices, or only its CPU if the node has not listed them yet."""
-    return node.devices or (EngineDevice(CPU_DEVICE, "", CPU_DEVICE, node.memory_total_bytes, shares_ram=True),)
+def known_devices(node: NodeCard, engine: str) -> tuple[EngineDevice, ...]:
+    """An engine's devices on the node, or only the CPU if it has not listed them yet."""
+    return node.devices_of(engine) or (cpu_device(engine, node.memory_total_bytes),)
 
 
-def devices_for(node: NodeCard, card: ModelCard) -> tuple[EngineDevice, ...]:
-    """The node's devices, without the GPUs that compute this model wrongly."""
-    return tuple(each for each in llama_devices(node) if not node.avoids(card.digest, each.device_id))
+def devices_for(node: NodeCard, card: ModelCard, engine: str) -> tuple[EngineDevice, ...]:
+    """An engine's devices on the node, without the GPUs that compute this model wrongly."""
+    return tuple(each for each in known_devices(node, engine) if not each.avoids(card.digest))
 
 
-def ram_pool(node: NodeCard) -> str | None:
-    """The memory pool of the node's CPU. None for a node that represents only an additional GPU of its machine."""
-    return next((each.pool for each in llama_devices(node) if each.is_cpu), None)
+def ram_pool(node: NodeCard, engine: str) -> str | None:
+    """The memory pool of the node's CPU. None if the engine does not use it, as on the node of an additional GPU."""
+    return next((each.pool for each in known_devices(node, engine) if each.is_cpu), None)
 
 
 def offload_kv_format(card: ModelCard, wanted: KvFormat) -> KvFormat:
@@ -107,10 +95,11 @@ class DeviceBytes:
 
 
 class OffloadNeeds:
-    """The memory that llama.cpp needs for any layer range of a model, at a fixed KV pool size."""
+    """The memory that an offloading engine needs for any layer range of a model, at a fixed KV pool size."""
 
     def __init__(
         self,
+        engine: str,
         card: ModelCard,
         context_tokens: int,
         concurrency: int,
@@ -119,20 +108,21 @@ class OffloadNeeds:
         snapshots: int = 0,
         rollback_tokens: int = 0,
     ) -> None:
-        self.card, self._rollback_tokens = card, rollback_tokens
+        self.engine, self.card, self._rollback_tokens = engine, card, rollback_tokens
+        self._profile = profile_of(engine)
         self.kv_format: KvFormat = offload_kv_format(card, kv_format)
         self._snapshots, self._chunk = snapshots, card.step_tokens(prefill_chunk_tokens)
-        engine = card.on_engine(LLAMA_ENGINE)
+        support = card.on_engine(engine)
         # For some models, llama.cpp allocates a full-size KV cache per sequence. These models run one session at a
         # time.
-        self._slots = 1 if engine and engine.cache_per_sequence else concurrency
+        self._slots = 1 if support and support.cache_per_sequence else concurrency
         self._pool_tokens = _padded(context_tokens * concurrency)
         sizes = {layer: self._sizes(layer) for layer in dict.fromkeys(card.layers)}
         dense, self.experts, self._kv, self._states, self._snapshot = (
             _prefix_sums(column) for column in zip(*map(sizes.__getitem__, card.layers), strict=True)
         )
         self._dense, self._every_stage, self._embedding = dense, _stored(card.every_stage), _stored(card.embedding)
-        listed = engine.placeholders[: card.layer_count] if engine else ()
+        listed = support.placeholders[: card.layer_count] if support else ()
         known = [[index for index in each if index < card.layer_count] for each in listed]
         self._placeholders = [
             (
@@ -156,7 +146,7 @@ class OffloadNeeds:
         self._compute = self._compute_bytes(sizes, self._chunk, self._pool_tokens)
         self._mtp, self._mtp_host_bytes = DeviceBytes(), 0
         """The MTP head's memory on the last stage's last device, and in that stage's RAM (excluding the embedding)."""
-        if engine and (head := engine.mtp):
+        if support and (head := support.mtp):
             cells = MTP_TOKENS + CACHE_BLOCK_TOKENS
             compute = (
                 self._compute_bytes(sizes, MTP_CHUNK_TOKENS, cells) + 2 * MTP_SESSIONS * card.vocab_size * _FLOAT_BYTES
@@ -168,7 +158,9 @@ class OffloadNeeds:
         """Memory for the draft model and vision encoder. Only the first stage holds them, on its last device."""
         if (draft := card.draft) is not None:
             tokens = min(context_tokens, draft.max_context_tokens or context_tokens)
-            needs = OffloadNeeds(replace(without_mtp(draft), vision=None), tokens, 1, prefill_chunk_tokens, kv_format)
+            needs = OffloadNeeds(
+                engine, replace(without_mtp(draft), vision=None), tokens, 1, prefill_chunk_tokens, kv_format
+            )
             self._first = needs.on_cpu(0, draft.layer_count, Offload())
         if (vision := card.vision) is not None:
             weights, activations = self._first.weights + _stored(vision.weights), self._first.activations
@@ -201,7 +193,7 @@ class OffloadNeeds:
 
     def _has_embedding(self, start: int, end: int) -> bool:
         card = self.card
-        is_read_last = self._mtp.weights > 0 or (card.tied_embeddings and card.model_type in ALWAYS_TIED)
+        is_read_last = self._mtp.weights > 0 or (card.tied_embeddings and card.model_type in self._profile.always_tied)
         return start == 0 or (end == card.layer_count and is_read_last)
 
     def _ends(self, start: int, end: int, *, has_embedding: bool) -> DeviceBytes:
@@ -233,7 +225,7 @@ class OffloadNeeds:
         ends = self._ends(start, end, has_embedding=False) if is_last else DeviceBytes()
         activations = ends.activations + self._compute + (self._staging if has_cpu_work else 0)
         # For the node's primary GPU, the driver's context is already counted in the runner's overhead.
-        context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else GPU_CONTEXT_BYTES
+        context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else self._profile.gpu_context_bytes
         return DeviceBytes(ends.weights, ends.cache, activations, context)
 
     def in_ram_anyway(self, start: int, end: int) -> DeviceBytes:
@@ -242,7 +234,7 @@ class OffloadNeeds:
         weights = self._every_stage + (self._embedding if self._has_embedding(start, end) else 0)
         cache = host_cache_bytes(self._kv[end] - self._kv[start]) + self._snapshot_bytes(start, end)
         cache += self._mtp_host_bytes if end == card.layer_count else 0
-        logits = 1 if start == 0 else LAST_STAGE_LOGITS if end == card.layer_count else 0
+        logits = 1 if start == 0 else self._profile.last_stage_logits if end == card.layer_count else 0
         return DeviceBytes(weights, cache, self._compute + logits * self._logits)
 
     def on_cpu(self, start: int, end: int, offload: Offload) -> DeviceBytes:
@@ -250,7 +242,7 @@ class OffloadNeeds:
         cpu_end, on_disk = end - offload.gpu_layers, start + offload.disk_expert_layers
         experts = self.experts[max(cpu_end, start + offload.cpu_expert_layers, on_disk)] - self.experts[on_disk]
         base = self.in_ram_anyway(start, end)
-        is_shared = self._has_embedding(start, end) and self.card.head_kind not in _REPACKED_KINDS
+        is_shared = self._has_embedding(start, end) and self.card.head_kind not in self._profile.repacked_kinds
         ends = DeviceBytes() if offload.gpus else self._ends(start, end, has_embedding=is_shared)
         passing = self.page_cache_bytes if offload.disk_expert_layers else 0
         placeholders = self.placeholder_bytes(start, end)[0] if cpu_end > start else 0
@@ -267,10 +259,12 @@ class OffloadNeeds:
 
         If `offload` lists a device that the node lacks, that device is treated as having no memory.
         """
-        devices = {each.device_id: each for each in llama_devices(node)}
+        devices = {each.device_id: each for each in known_devices(node, self.engine)}
 
         def device(device_id: str) -> EngineDevice:
-            return devices.get(device_id) or EngineDevice(device_id, device_id, "", 0, shares_ram=False, pool=device_id)
+            return devices.get(device_id) or EngineDevice(
+                device_id, device_id, "", 0, False, device_id, engine=self.engine
+            )
 
         if self.card.embedder:
             gpus = [device(each.device_id) for each in offload.gpus[:1]]
@@ -299,19 +293,22 @@ class OffloadNeeds:
         card = self.card
         whole = DeviceBytes(card.weight_bytes(0, card.layer_count, ARITHMETIC), activations=embedder.working_bytes)
         if not gpus:
-            return [(cpu or EngineDevice(CPU_DEVICE, "", "", 0, shares_ram=True, pool=CPU_DEVICE), whole)]
+            return [(cpu or cpu_device(self.engine, 0, CPU_DEVICE), whole)]
         (gpu,), embedding = gpus, _stored(card.embedding)
-        context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else GPU_CONTEXT_BYTES
+        context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else self._profile.gpu_context_bytes
         in_ram = [(cpu, DeviceBytes(embedding))] if cpu else []
         return [*in_ram, (gpu, replace(whole, weights=whole.weights - embedding, overhead=context))]
 
     def seat_memory(self, start: int, end: int, offload: Offload, node: NodeCard) -> SeatMemory:
-        """The memory that a llama.cpp seat with layers `[start, end)` needs. See `memory.seat_memory`."""
+        """The memory that a seat with layers `[start, end)` needs. See `memory.seat_memory`."""
         held = self.by_device(start, end, offload, node)
         needs = Counter[str]({MAIN_POOL: node.runner_overhead_bytes})
         for device, size in held:
             needs[device.pool] += size.total
-        pools = [PoolMemory(pool, _pool_name(node, pool), need, node.free_bytes(pool)) for pool, need in needs.items()]
+        pools = [
+            PoolMemory(pool, _pool_name(node, self.engine, pool), need, node.free_bytes(pool))
+            for pool, need in needs.items()
+        ]
         return SeatMemory(
             node_id=node.node_id,
             weight_bytes=sum(size.weights for _, size in held),
@@ -320,7 +317,7 @@ class OffloadNeeds:
             overhead_bytes=sum(size.overhead for _, size in held) + node.runner_overhead_bytes,
             free_bytes=sum(each.free_bytes for each in pools),
             state_bytes=self._states[end] - self._states[start],
-            snapshot_bytes=0 if ram_pool(node) is None else self._snapshot_bytes(start, end),
+            snapshot_bytes=0 if ram_pool(node, self.engine) is None else self._snapshot_bytes(start, end),
             kv_format=self.kv_format,
             pools=tuple(pools),
             disk_bytes=self.experts[start + offload.disk_expert_layers] - self.experts[start],
@@ -340,11 +337,11 @@ class OffloadNeeds:
         return self._snapshots * (self._snapshot[end] - self._snapshot[start] + self.placeholder_bytes(start, end)[1])
 
 
-def _pool_name(node: NodeCard, pool: str) -> str:
+def _pool_name(node: NodeCard, engine: str, pool: str) -> str:
     """The display name of a memory pool: `RAM`, or the name of its GPU."""
-    device = next((each for each in llama_devices(node) if each.pool == pool), None)
+    device = next((each for each in known_devices(node, engine) if each.pool == pool), None)
     if device is None:
-        return pool or node.accelerator
+        return pool or node.main_device.name
     return "RAM" if device.shares_ram else device.name or device.device_id
 
 

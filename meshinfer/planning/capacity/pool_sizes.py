@@ -29,8 +29,8 @@ from meshinfer.planning.search.cut_points import boundaries, furthest
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import profile_of
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
-from meshinfer.topology.placement import LLAMA_ENGINE
 
 HEADROOM_TOKENS = 256
 """Tokens of KV pool to provide for a response, beyond its prompt. A longer response grows the pool later."""
@@ -170,16 +170,16 @@ def fits_in_order(
         )
 
     @cache
-    def offload_needs() -> OffloadNeeds:
-        return OffloadNeeds(card, context_tokens, concurrency, prefill_chunk_tokens, kv_format)
+    def offload_needs(engine: str) -> OffloadNeeds:
+        return OffloadNeeds(engine, card, context_tokens, concurrency, prefill_chunk_tokens, kv_format)
 
     def furthest_end(node: NodeCard, engine: str, bounds: Sequence[int], start: int) -> int:
-        if engine == LLAMA_ENGINE:
+        if profile_of(engine).offloads:
             fits = partial(
-                Offloads(offload_needs(), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
+                Offloads(offload_needs(engine), node, allows_disk=bool(constraints.disk_experts)).fits, bounds[start]
             )
             return start + bisect_left(bounds[start + 1 :], True, key=lambda end: not fits(end))
-        own = needs(node.arithmetic, node.lacks_fused_prefill)
+        own = needs(node.main_device.arithmetic, node.main_device.lacks_fused_prefill)
         return furthest(NodeCapacity(own, node.runner_overhead_bytes, node.memory_free_bytes), bounds)[start]
 
     def fits_with(engines: Engines) -> bool:

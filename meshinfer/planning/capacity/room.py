@@ -77,7 +77,11 @@ def grown_ahead(
     takes this step while the cache is still small.
     """
     by_id = {node.node_id: node for node in nodes}
-    devices = (by_id[seat.node_id].device(each.device_id) for seat in placement.seats for each in seat.offload.gpus)
+    devices = (
+        by_id[seat.node_id].device(placement.engine_of(seat), each.device_id)
+        for seat in placement.seats
+        for each in seat.offload.gpus
+    )
     on_gpus = all(seat.offload.uses_only_gpus(seat.layers) for seat in placement.seats)
     if not (on_gpus and all(each and not each.shares_ram for each in devices)):
         return placement

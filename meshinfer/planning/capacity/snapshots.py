@@ -18,7 +18,7 @@ from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
 from meshinfer.planning.capacity.memory import seat_memory
-from meshinfer.planning.capacity.offload_memory import ROLLING_BACK, ram_pool
+from meshinfer.planning.capacity.offload_memory import ram_pool
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import MAIN_POOL
@@ -51,8 +51,11 @@ def with_snapshots(
     need, pool, one = (Counter[tuple[NodeId, str]]() for _ in range(3))
     for index, seat in enumerate(placement.seats):
         memory = seat_memory(card, with_one, index, by_id[seat.node_id], prefill_chunk_tokens)
-        # llama.cpp keeps snapshots in the RAM, wherever its layers are.
-        key = seat.node_id, (ram_pool(by_id[seat.node_id]) if memory.pools else None) or MAIN_POOL
+        # An offloading engine keeps snapshots in the RAM, wherever its layers are.
+        key = (
+            seat.node_id,
+            (ram_pool(by_id[seat.node_id], placement.engine_of(seat)) if memory.pools else None) or MAIN_POOL,
+        )
         one[key] += memory.snapshot_bytes
         pool[key] += memory.cache_bytes - memory.snapshot_bytes
         need.update({(seat.node_id, name): size for name, size in memory.needs.items()})
@@ -70,8 +73,8 @@ def _with_rollback_states(
 ) -> Placement:
     """Reserve recurrent states for rolling back draft tokens, if they need at most half of each GPU's spare memory."""
     wanted = replace(plain, rollback_states=True)
-    on_gpus = any(seat.offload.uses_only_gpus(seat.layers) for seat in plain.seats)
-    if not (on_gpus and wanted.rollback_tokens and card.model_type in ROLLING_BACK):
+    on_gpus = (plain.profile_of(seat) for seat in plain.seats if seat.offload.uses_only_gpus(seat.layers))
+    if not (wanted.rollback_tokens and any(card.model_type in each.rolling_back for each in on_gpus)):
         return plain
     before, after = (Counter[tuple[NodeId, str]]() for _ in range(2))
     for placement, need in ((plain, before), (wanted, after)):

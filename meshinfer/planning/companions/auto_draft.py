@@ -23,7 +23,7 @@ from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, context_limit
 from meshinfer.planning.capacity.room import AMPLE_SLOWDOWN, AMPLE_TOKENS, checked, room_tokens
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS, with_snapshots
 from meshinfer.planning.companions.mtp import can_run_head
-from meshinfer.planning.devices.engines import DEFAULT_ALONE, engines_on
+from meshinfer.planning.devices.engines import engines_on
 from meshinfer.planning.failover.repair import with_fitted_cuts
 from meshinfer.planning.files.downloads import fetch_rates, fetches, load_seconds
 from meshinfer.planning.model_card import ModelCard, with_draft
@@ -176,13 +176,15 @@ def _shifted(query: PlanQuery, plan: Plan, wanted: Placement, reduced: Topology)
         return None
 
     def merits(it: Placement) -> tuple[int, ...]:
-        on_mlx_gpus = (s for s in it.seats if it.engine_of(s) in DEFAULT_ALONE and not reduced.by_id[s.node_id].is_cpu)
+        on_main_gpus = (
+            s for s in it.seats if not (it.profile_of(s).offloads or reduced.by_id[s.node_id].main_device.is_cpu)
+        )
         return (
             it.vision,
             it.chunk_tokens,
             min(it.snapshots, USUAL_SNAPSHOTS),
             room_tokens(query, it, min(max(AMPLE_TOKENS, it.needed_tokens), context_limit(query.card))),
-            sum(seat.offload.gpu_layers for seat in it.seats) + sum(seat.layers for seat in on_mlx_gpus),
+            sum(seat.offload.gpu_layers for seat in it.seats) + sum(seat.layers for seat in on_main_gpus),
             -sum(seat.offload.cpu_expert_layers + seat.offload.disk_expert_layers for seat in it.seats),
             -len(fetches(query.card, it, query.topology)),
         )

@@ -17,7 +17,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.problem import memory_in_turn
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import Placement
 
 
 def with_head(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard], prefill_chunk_tokens: int) -> Placement:
@@ -33,8 +33,8 @@ def can_run_head(card: ModelCard, placement: Placement, own_nodes: Sequence[Node
     """Whether the placement's engines and all its nodes support the MTP head in `card`."""
     if not all(node.uses_mtp for node in own_nodes):
         return False
-    if placement.engine_of(placement.seats[-1]) == LLAMA_ENGINE:
-        engine = card.on_engine(LLAMA_ENGINE)
+    if (last := placement.profile_of(placement.seats[-1])).offloads:
+        engine = card.on_engine(last.name)
         return bool(engine and engine.mtp)
     return card.mtp is not None and placement.engines == DEFAULT_ALONE
 

@@ -14,8 +14,8 @@ from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import engine_title
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import engine_title
 from meshinfer.topology.speed import NodeSpeed
 
 if TYPE_CHECKING:

@@ -57,7 +57,7 @@ def _expected_seconds(nodes: Sequence[NodeCard], channel: ChannelKind) -> float:
         return CROWDED_RING_SECONDS
     if any(ranks[machine_of(node)] == node.cpu_cores for node in nodes):
         return TIGHT_RING_SECONDS
-    return RING_SECONDS if nodes[0].is_cpu else max(map(_engine_seconds, nodes))
+    return RING_SECONDS if nodes[0].main_device.is_cpu else max(map(_engine_seconds, nodes))
 
 
 def _engine_seconds(node: NodeCard) -> float:
@@ -65,10 +65,14 @@ def _engine_seconds(node: NodeCard) -> float:
 
     The measurement omits socket overhead, so the result is raised to at least `SUM_SECONDS`.
     """
-    measured = max((each.speed.all_reduce_seconds for each in node.speeds), default=0.0)
-    return max(SUM_SECONDS, quantise(measured)) if measured and has_speeds(node) else sum_seconds_of(node.is_cpu)
+    measured = max((each.speed.all_reduce_seconds for each in node.main_device.speeds), default=0.0)
+    return (
+        max(SUM_SECONDS, quantise(measured))
+        if measured and has_speeds(node)
+        else sum_seconds_of(node.main_device.is_cpu)
+    )
 
 
 def _python_seconds(node: NodeCard) -> float:
     """Python's overhead for an all-reduce over direct channels, estimated as one layer's graph building time."""
-    return quantise(min((each.speed.graph_seconds for each in node.speeds), default=0.0))
+    return quantise(min((each.speed.graph_seconds for each in node.main_device.speeds), default=0.0))

@@ -22,7 +22,7 @@ from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.problem import memory_in_turn
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import Placement
 from meshinfer.topology.speed import ChunkCost
 
 LARGEST_CHUNK_TOKENS = 4096
@@ -53,12 +53,12 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
     times: list[tuple[float, float]] = []
     for seat in placement.leads:
         node = by_id[seat.node_id]
-        if placement.engine_of(seat) == LLAMA_ENGINE:
+        if placement.profile_of(seat).offloads:
             stage = offload_stage(node, card, placement, seat).speed
         else:
             rates, runs = node_rates(node, card), cached_expert_runs(node, card, seat)
             stage = StageSpeed(seat.start, seat.end, (rates.layers,), runs=runs, experts=(rates.experts,))
-        work = stage.work or model_work(card, node.arithmetic)
+        work = stage.work or model_work(card, node.main_device.arithmetic)
         double, single = (prefill_time(work, stage, size, tokens).seconds / seat.ranks for size in (2 * tokens, tokens))
         times.append((double, single))
     double, single = max(times)
@@ -74,7 +74,7 @@ def chunk_cost(card: ModelCard, placement: Placement, nodes: Sequence[NodeCard])
 
 def prompt_padding(card: ModelCard, placement: Placement, cost: ChunkCost) -> int | None:
     """Return `StepsInFlight.prompt_padding`: the number of padding tokens that take as long as a separate prefill step."""
-    if placement.engines == (LLAMA_ENGINE,):  # llama.cpp computes no padding
+    if not any(placement.profile_of(seat).pads_prompts for seat in placement.seats):
         return PREFILL_CHUNK_TOKENS
     if card.extra:  # never batch prompts: mlx-vlm's caches can snapshot only a single-row batch
         return None
@@ -96,10 +96,11 @@ def expected_chunk_tokens(
 def holds_scores(card: ModelCard, placement: Placement, nodes: Mapping[NodeId, NodeCard]) -> bool:
     """Whether any seat holds whole attention score matrices, which limit its chunk size.
 
-    Only MLX seats count, because llama.cpp allocates its buffers for the whole pool.
+    Offloaded seats do not count, because their engine allocates its buffers for the whole pool.
     """
-    on_mlx = (nodes.get(seat.node_id) for seat in placement.seats if placement.engine_of(seat) != LLAMA_ENGINE)
-    return any(node and not fuses_attention(card, node.arithmetic, node.lacks_fused_prefill) for node in on_mlx)
+    own = (nodes.get(seat.node_id) for seat in placement.seats if not placement.profile_of(seat).offloads)
+    devices = (node.main_device for node in own if node)
+    return not all(fuses_attention(card, each.arithmetic, each.lacks_fused_prefill) for each in devices)
 
 
 def reserved_scores(placement: Placement, usual_tokens: int, position: int = 0) -> int:

@@ -16,13 +16,13 @@ from meshinfer.planning.costs.work import layer_work, recurrence_of
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
+from meshinfer.topology.devices import CPU_DEVICE, DeviceUse, EngineDevice, cpu_device
+from meshinfer.topology.engines import engine_title, profile_of
 from meshinfer.topology.graph import Topology, quantise
 from meshinfer.topology.link import Link
 from meshinfer.topology.speed import (
     LEAST_RATE,
     RECURRENCES,
-    KindSpeed,
     LinkSpeed,
     NodeSpeed,
     RecurrenceSpeed,
@@ -44,9 +44,9 @@ The memory rate is that of one thread reading 4-bit weights. The FLOP rate is a 
 UNMEASURED_WITHOUT_KERNELS = UNMEASURED_NODE.slower(10)
 """Assumed speed of an unmeasured CPU node that lacks meshinfer's CPU kernels."""
 SPEED_UNMEASURED = "speed not measured yet"
-"""What a prediction says about a stage that was priced with `assumed_speed`."""
+"""What a prediction says about a stage that was priced with `UNMEASURED_NODE`."""
 UNMEASURED_GPU_GAIN = 2.0
-"""Assumed speed-up of an unmeasured llama.cpp GPU over its node's CPU. At 1, plans would never use the GPU."""
+"""Assumed speed-up of an unmeasured offloading GPU over its node's CPU. At 1, plans would never use the GPU."""
 FUSED_RECURRENCE = (8.0, 20.0)
 """Assumed cost per state element of an unmeasured recurrent layer with a fused kernel.
 
@@ -93,29 +93,59 @@ class NodeRates:
     """Speed on experts that are resident in memory, if that differs from `layers`."""
 
 
-def has_speeds(node: NodeCard) -> bool:
-    """Whether the node has measured speeds and all of them are plausible.
+def has_speeds(node: NodeCard, device: DeviceUse | None = None) -> bool:
+    """Whether a device, by default the main one, has measured speeds and all of them are plausible.
 
     One implausible speed discredits the others, because the same clock measured them.
     """
-    checks = [is_plausible(each.kind, each.speed, node.arithmetic, node.cpu_cores) for each in node.speeds]
+    device = device or node.main_device
+    arithmetic = device.arithmetic if device.is_cpu else Arithmetic.AS_STORED
+    checks = [is_plausible(each.kind, each.speed, arithmetic, node.cpu_cores) for each in device.speeds]
     return bool(checks) and all(checks)
 
 
-def assumed_speed(node: NodeCard) -> NodeSpeed:
-    """The deliberately low speed that the planner assumes for a node without measurements."""
-    return UNMEASURED_WITHOUT_KERNELS if node.arithmetic.converts_weights else UNMEASURED_NODE
+def is_comparable(node: NodeCard, devices: Collection[EngineDevice | None]) -> bool:
+    """Whether predictions may decide between the default engine and another one on these devices.
+
+    That needs measured speeds, unless the gain is certain: the main device is a CPU that lacks the CPU kernels, or one
+    beside a discrete GPU.
+    """
+    main = node.main_device
+    gains_gpu = main.is_cpu and any(each and each.is_discrete for each in devices)
+    are_measured = all(each and has_speeds(node, each) for each in (main, *devices))
+    return are_measured or gains_gpu or main.arithmetic.converts_weights
 
 
-def node_rates(node: NodeCard, card: ModelCard) -> NodeRates:
-    """The node's speeds for the weight formats and recurrent layers of the model `card`."""
-    if not has_speeds(node):
-        speed = assumed_speed(node)
-        why = "its measured speed is implausible" if node.speeds else SPEED_UNMEASURED
-        rates = NodeRates(with_recurrences(speed, (), node, card)[0], speed, why)
+def node_rates(node: NodeCard, card: ModelCard, device: EngineDevice | None = None) -> NodeRates:
+    """The speeds of a device, by default the main one, for the weight formats and recurrent layers of a model."""
+    main = node.main_device
+    device = device or main
+    offloads = profile_of(device.engine).offloads
+    if has_speeds(node, device):
+        rates = _measured_rates(node, device, card)
+    elif not offloads:
+        rates = _assumed_rates(node, device, card)
+    elif device.is_cpu:
+        # Borrow the default engine's speeds if it computes alike on the same cores.
+        is_alike = main.is_cpu and main.arithmetic is device.arithmetic
+        like = node_rates(node, card) if is_alike else _assumed_rates(node, device, card)
+        rates = replace(like, assumed=f"speed with {engine_title(device.engine)} not measured yet")
     else:
-        rates = _measured_rates(node, node.speeds, card)
-    return replace(rates, experts=_unbatched_experts(rates.layers, card)) if node.has_discrete_gpu else rates
+        cpu = device_rates(node, device.engine, CPU_DEVICE, card)
+        layers, head = (speed.slower(1 / UNMEASURED_GPU_GAIN) for speed in (cpu.layers, cpu.head))
+        rates = NodeRates(layers, head, f"speed of {device.device_id} not measured yet")
+    return rates if offloads or device.shares_ram else replace(rates, experts=_unbatched_experts(rates.layers, card))
+
+
+def device_rates(node: NodeCard, engine: str, device_id: str, card: ModelCard) -> NodeRates:
+    """`node_rates` for a device that an offload names. One that the node does not list counts as unmeasured."""
+    return node_rates(node, card, node.device(engine, device_id) or replace(cpu_device(engine, 0), device_id=device_id))
+
+
+def _assumed_rates(node: NodeCard, device: DeviceUse, card: ModelCard) -> NodeRates:
+    speed = UNMEASURED_WITHOUT_KERNELS if device.arithmetic.converts_weights else UNMEASURED_NODE
+    why = "its measured speed is implausible" if device.speeds else SPEED_UNMEASURED
+    return NodeRates(with_recurrences(speed, (), node, device.arithmetic, card)[0], speed, why)
 
 
 def _unbatched_experts(speed: NodeSpeed, card: ModelCard) -> NodeSpeed | None:
@@ -137,61 +167,33 @@ def _unbatched_experts(speed: NodeSpeed, card: ModelCard) -> NodeSpeed | None:
     return replace(speed, flops_per_second=flops, layer_overhead_seconds=0.0, graph_seconds=0.0)
 
 
-def has_device_speeds(node: NodeCard, device: EngineDevice) -> bool:
-    """Whether a llama.cpp device has measured speeds and all of them are plausible."""
-    arithmetic = Arithmetic.FLOAT32_OVER_STORED if device.is_cpu else Arithmetic.AS_STORED
-    checks = [is_plausible(each.kind, each.speed, arithmetic, node.cpu_cores) for each in device.speeds]
-    return bool(checks) and all(checks)
-
-
-def gpus_beside_cpu(node: NodeCard) -> set[str]:
-    """The discrete GPUs of a node whose MLX runs only on the CPU. Plans may use them even if unmeasured."""
-    return {each.device_id for each in node.devices if node.is_cpu and not each.shares_ram}
-
-
-def device_rates(node: NodeCard, device_id: str, card: ModelCard) -> NodeRates:
-    """The speed of a llama.cpp device for the model `card`. Load from other programs slows down only the CPU."""
-    device = node.device(device_id)
-    # Treat llama.cpp like MLX with our CPU kernels: both compute with weights as stored, and fuse recurrences.
-    with_kernels = replace(node, computes_float32=True, keeps_weights=True, speeds=())
-    if device is not None and has_device_speeds(node, device):
-        return _measured_rates(with_kernels if device.is_cpu else replace(with_kernels, load=0.0), device.speeds, card)
-    if device_id == CPU_DEVICE:
-        # Use MLX's speeds if they were measured on the same cores.
-        like_mlx = node if node.is_cpu and node.keeps_weights else with_kernels
-        return replace(node_rates(like_mlx, card), assumed="speed with llama.cpp not measured yet")
-    cpu = device_rates(node, CPU_DEVICE, card)
-    layers, head = (speed.slower(1 / UNMEASURED_GPU_GAIN) for speed in (cpu.layers, cpu.head))
-    return NodeRates(layers, head, f"speed of {device_id} not measured yet")
-
-
-def _measured_rates(node: NodeCard, speeds: Collection[KindSpeed], card: ModelCard) -> NodeRates:
-    measured = {each.kind: each.speed for each in speeds}
-    kinds = [engine_kind(kind, node.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
+def _measured_rates(node: NodeCard, device: DeviceUse, card: ModelCard) -> NodeRates:
+    measured = {each.kind: each.speed for each in device.speeds}
+    kinds = [engine_kind(kind, device.arithmetic) for kind in (card.weight_kind, card.head_kind or card.weight_kind)]
     missing = [kind or "unknown weights" for kind in dict.fromkeys(kinds) if kind not in measured]
     layers, head = (measured.get(kind) or _slowest(measured.values()) for kind in kinds)
-    layers, has_all = with_recurrences(layers, measured.values(), node, card)
+    layers, has_all = with_recurrences(layers, measured.values(), node, device.arithmetic, card)
     assumed = "" if has_all else "speed of recurrent layers not measured"
     assumed = f"speed with {' and '.join(missing)} not measured, taken from its slowest format" if missing else assumed
     # Measured speeds exclude the effect of other programs, which `slowdown` adds.
-    of_model = (slow.factor for each in speeds for slow in each.slow_models if slow.digest == card.digest)
-    slowdown = node.slowdown * max(of_model, default=1.0)
+    of_model = (slow.factor for each in device.speeds for slow in each.slow_models if slow.digest == card.digest)
+    slowdown = node.slowdown_of(device) * max(of_model, default=1.0)
     return NodeRates(_rounded(layers, slowdown), _rounded(head, slowdown), assumed)
 
 
 def with_recurrences(
-    speed: NodeSpeed, others: Collection[NodeSpeed], node: NodeCard | None, card: ModelCard
+    speed: NodeSpeed, others: Collection[NodeSpeed], node: NodeCard | None, arithmetic: Arithmetic, card: ModelCard
 ) -> tuple[NodeSpeed, bool]:
     """Add speeds for the model's recurrent layers to `speed`.
 
     Also return whether all of them were measured. Measurements with other weight formats (`others`) are accepted.
-    `node` is None for a GPU of llama.cpp.
+    `node` is None for an offloading engine's GPU.
     """
     if not card.needs_snapshots:
         return speed, True
     names = sorted({recurrence_of(layer) for layer in card.layers}.intersection(RECURRENCES))
     found = {name: next(filter(None, (each.recurrence(name) for each in (speed, *others))), None) for name in names}
-    is_fused = node is None or node.platform.startswith("Darwin") or node.arithmetic.has_kernels
+    is_fused = node is None or node.platform.startswith("Darwin") or arithmetic.has_kernels
     recurrences = tuple(each or _assumed_recurrence(name, speed, is_fused) for name, each in found.items())
     return replace(speed, recurrences=recurrences), all(found.values())
 

@@ -107,14 +107,14 @@ def cached_expert_speed(node: NodeCard, card: ModelCard, expert_slots: int) -> N
     if not expert_slots:
         return None
     rates, layer = node_rates(node, card), max(card.layers, key=lambda each: each.experts)
-    speed, work = rates.experts or rates.layers, layer_work(layer, node.arithmetic, 2)
+    speed, work = rates.experts or rates.layers, layer_work(layer, node.main_device.arithmetic, 2)
     missed = 1 - expert_slots / max(expert_slots, layer.experts)
     byte_seconds, stack_seconds = _filling_seconds(node, card, speed)
     reading = missed * (1 / _disk_rate(node.disk_read_bytes_per_second) + byte_seconds)
     unpacking = reading + (1 / speed.pass_bytes_per_second if speed.pass_bytes_per_second else 0.0)
     unpacking += missed * stack_seconds / (_STACK_EXPERTS * max(1.0, work.expert_bytes))
     all_hit = math.prod([1 - missed] * work.experts_per_token)
-    waiting = 0.0 if node.is_cpu else _ROUTER_WAIT_SECONDS + (1 - all_hit) * stack_seconds
+    waiting = 0.0 if node.main_device.is_cpu else _ROUTER_WAIT_SECONDS + (1 - all_hit) * stack_seconds
     return replace(
         speed,
         stream_bytes_per_second=1 / (reading + 1 / speed.stream_bytes_per_second),
@@ -128,12 +128,12 @@ def _filling_seconds(node: NodeCard, card: ModelCard, speed: NodeSpeed) -> tuple
 
     Both are 0 if the experts are read from disk directly into the cache.
     """
-    converts = card.weight_kind in BLOCK_KINDS and not node.arithmetic.has_kernels
-    if node.is_cpu:
+    converts = card.weight_kind in BLOCK_KINDS and not node.main_device.arithmetic.has_kernels
+    if node.main_device.is_cpu:
         return converts / _CPU_CONVERSION_BYTES_PER_SECOND, 0.0
-    if not (converts or node.has_discrete_gpu):
+    if not (converts or node.main_device.is_discrete):
         return 0.0, 0.0
-    uploading = node.has_discrete_gpu / _SLOT_UPLOAD_BYTES_PER_SECOND
+    uploading = node.main_device.is_discrete / _SLOT_UPLOAD_BYTES_PER_SECOND
     converting = converts * _CONVERSION_PASSES / speed.stream_bytes_per_second
     return uploading + converting, _STACK_WAIT_SECONDS + converts * _CONVERSION_SECONDS
 
@@ -149,10 +149,12 @@ def _disk_rate(measured: float) -> float:
 
 
 def offload_stage(node: NodeCard, card: ModelCard, placement: Placement, seat: Seat) -> StageAt:
-    """Describe a llama.cpp seat's speeds and work for the cost model."""
+    """Describe an offloaded seat's speeds and work for the cost model."""
     runs = layer_runs(seat.start, seat.end, seat.offload)
     used = [CPU_DEVICE] * any(run.experts for run in runs) + [run.device_id for run in runs]
-    rates = {device_id: device_rates(node, device_id, card) for device_id in dict.fromkeys(used)}
+    rates = {
+        device_id: device_rates(node, placement.engine_of(seat), device_id, card) for device_id in dict.fromkeys(used)
+    }
     last = rates[runs[-1].device_id]
     assumed = next((each.assumed for each in rates.values() if each.assumed), "")
     if seat.offload.disk_expert_layers and not node.disk_bytes_per_second:

@@ -28,7 +28,7 @@ from meshinfer.planning.devices.offloads import Offloads
 from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk, with_vision, without_mtp
 from meshinfer.planning.problem import memory_in_turn
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.placement import LLAMA_ENGINE, NO_OFFLOAD, Offload, Placement, Seat
+from meshinfer.topology.placement import NO_OFFLOAD, Offload, Placement, Seat
 
 _CHUNK_SHARE = 1 / 4
 """With experts on disk, the share of a node's spare memory that may go to larger prefill chunks.
@@ -73,7 +73,7 @@ def with_experts_on_disk(
     short = lacking_memory(card, placement, nodes, usual_tokens).intersection(able)
 
     def fewest(seat: Seat) -> Offload:
-        if placement.engine_of(seat) == LLAMA_ENGINE:
+        if placement.profile_of(seat).offloads:
             return Offload(disk_expert_layers=seat.layers)
         return _with_slots(seat, slots[0]) if slots else NO_OFFLOAD
 
@@ -112,16 +112,20 @@ def _filled(card: ModelCard, placement: Placement, node: NodeCard, usual_tokens:
     plain = without_mtp(with_vision(card, wanted=placement.vision))
     pool = placement.context_tokens, placement.concurrency, placement.chunk_tokens or usual_tokens, placement.kv_format
     for index, seat in enumerate(own):
-        if placement.engine_of(seat) == LLAMA_ENGINE:
+        if placement.profile_of(seat).offloads:
             others = replace(placement, seats=(*own[:index], *own[index + 1 :]))
             left = reduce(beside, memory_in_turn(card, others, [node], usual_tokens), node)
-            offloads = Offloads(OffloadNeeds(plain, *pool, placement.snapshots), left, allows_disk=True)
+            offloads = Offloads(
+                OffloadNeeds(placement.engine_of(seat), plain, *pool, placement.snapshots), left, allows_disk=True
+            )
             own[index] = replace(seat, offload=next(offloads.fitting(seat.start, seat.end), seat.offload))
     by_start = {seat.start: seat.offload for seat in own}
     if cached := [seat for seat in own if seat.offload.expert_slots]:
         full = reduce(beside, memory_in_turn(card, replace(placement, seats=tuple(own)), [node], usual_tokens), node)
         slot_bytes = sum(
-            it.expert.resident(node.arithmetic) for seat in cached for it in card.layers[seat.start : seat.end]
+            it.expert.resident(node.main_device.arithmetic)
+            for seat in cached
+            for it in card.layers[seat.start : seat.end]
         )
         count = min(slots[0] + full.memory_free_bytes // max(1, slot_bytes), slots[-1])
         by_start |= {seat.start: _with_slots(seat, count) for seat in cached}

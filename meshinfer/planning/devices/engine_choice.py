@@ -1,11 +1,11 @@
 """Chooses between the planner's results for different engines (`engines.combinations`). Pure.
 
-MLX alone is the default. Another engine is chosen if MLX has no plan, or if measurements show a clear gain. Measurement
-noise and assumed speeds therefore do not change the engine. Assumed speeds are enough in only two cases: a node has a
-discrete GPU that MLX cannot use, or its MLX lacks the CPU kernels.
+The default engine alone is preferred. Another engine is chosen if that has no plan, or if measurements show a clear gain.
+Measurement noise and assumed speeds therefore do not change the engine. Assumed speeds are enough in only two cases: a
+node has a discrete GPU that the default engine cannot use, or that engine lacks the CPU kernels.
 
-Only llama.cpp runs the MTP head of a GGUF file. A plan with that head is preferred unless it is clearly slower or needs
-another node.
+Only an offloading engine runs the MTP head of a GGUF file. A plan with that head is preferred unless it is clearly
+slower or needs another node.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ from dataclasses import replace
 from meshinfer.planning.capacity.pool_sizes import fits_in_order
 from meshinfer.planning.companions.mtp import is_head_worth_it
 from meshinfer.planning.costs.cost import worth_moving
-from meshinfer.planning.costs.measured import gpus_beside_cpu, has_device_speeds, has_speeds
+from meshinfer.planning.costs.measured import has_speeds
 from meshinfer.planning.costs.stage_speeds import layer_runs
-from meshinfer.planning.devices.engines import BOTH, free_for
+from meshinfer.planning.devices.engines import free_for, lacking_extra, offloading
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MAX_PLANS, Plan, Preview
 from meshinfer.planning.reports import engine_texts
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import Placement
 
 
 def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
@@ -55,10 +56,12 @@ def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
     ]
     # Report that a node lacks an engine only from the last search, because later searches allow other engines.
     refusals = tuple(each for each in chosen.refusals if each.constraint != "engine" or chosen is previews[-1])
-    # The MLX-only search underrates a node that lacks the CPU kernels but has llama.cpp. Omit that search's reason for
+    # The first search underrates a node that lacks the CPU kernels but has another engine. Omit that search's reason for
     # leaving such a node out.
     misrated = {
-        node.node_id for node in topology.nodes if node.arithmetic.converts_weights and LLAMA_ENGINE in node.engines
+        node.node_id
+        for node in topology.nodes
+        if node.main_device.arithmetic.converts_weights and offloading(node.engines)
     }
     declined = tuple(each for each in chosen.declined if each.node_id not in misrated or chosen is not previews[0])
     plans = (*chosen.plans[: MAX_PLANS - len(alternatives)], *alternatives)
@@ -74,14 +77,12 @@ def is_clearly_better(topology: Topology, other: Plan, default: Plan) -> bool:
     assert other.prediction is not None
     if other.prediction.objective == "fit" and len(other.memory) != len(default.memory):
         return len(other.memory) < len(default.memory)
-    is_known = _are_measured(topology, other, default) or any(
-        gpu.device_id in gpus_beside_cpu(topology.by_id[seat.node_id])
-        for seat in other.placement.seats
-        for gpu in seat.offload.gpus
-    )
-    is_known = is_known or any(
-        topology.by_id[seat.node_id].arithmetic.converts_weights and default.placement.engine_of(seat) == DEFAULT_ENGINE
-        for seat in default.placement.seats
+    nodes, new, old = topology.by_id, other.placement, default.placement
+    on_cpus = (seat for seat in new.seats if nodes[seat.node_id].main_device.is_cpu)
+    gains_gpu = any(gpu.is_discrete for seat in on_cpus for gpu in nodes[seat.node_id].gpus_of(new, seat))
+    on_main = (nodes[seat.node_id].main_device for seat in old.seats if not old.profile_of(seat).offloads)
+    is_known = (
+        _are_measured(topology, other, default) or gains_gpu or any(it.arithmetic.converts_weights for it in on_main)
     )
     return is_known and worth_moving(default.objective_seconds, other.objective_seconds)
 
@@ -94,11 +95,14 @@ def is_measured(topology: Topology, placement: Placement) -> bool:
     """Whether every seat's node has measured its engine's speed, on all devices that run the seat's layers."""
     for seat in placement.seats:
         node = topology.by_id[seat.node_id]
-        if placement.engine_of(seat) != LLAMA_ENGINE:
+        if not placement.profile_of(seat).offloads:
             checks = [has_speeds(node)]
         else:
-            devices = (node.device(run.device_id) for run in layer_runs(seat.start, seat.end, seat.offload))
-            checks = [each is not None and has_device_speeds(node, each) for each in devices]
+            devices = (
+                node.device(placement.engine_of(seat), run.device_id)
+                for run in layer_runs(seat.start, seat.end, seat.offload)
+            )
+            checks = [each is not None and has_speeds(node, each) for each in devices]
         if not all(checks):
             return False
     return True
@@ -129,14 +133,17 @@ def with_disk_advice(
         if constraints.disk_experts:
             return refused
         return with_advice(refused, engine_texts.disk_would_help(card), fits_from_disk=True)
-    lacking = [node.node_id for node in staying if LLAMA_ENGINE not in node.extras]
-    installed = [
-        replace(node, engines=BOTH, extras=(*node.extras, LLAMA_ENGINE)) if node.node_id in lacking else node
-        for node in staying
-    ]
-    if lacking and constraints.engine != DEFAULT_ENGINE and fits_on(installed):
-        advice = engine_texts.disk_needs_llama(topology, lacking)
-        return with_advice(refused, advice, fits_from_disk=True, missing_extra=LLAMA_ENGINE)
+    for each in (it for it in PROFILES.values() if it.extra and constraints.engine in {"", it.name}):
+        lacking = lacking_extra(staying, (each.name,))
+        installed = [
+            replace(node, engines=(DEFAULT_ENGINE, *node.engines, each.name), extras=(*node.extras, each.extra))
+            if node.node_id in lacking
+            else node
+            for node in staying
+        ]
+        if lacking and fits_on(installed):
+            advice = engine_texts.disk_needs_engine(topology, lacking)
+            return with_advice(refused, advice, fits_from_disk=True, missing_extra=each.extra)
     return refused
 
 

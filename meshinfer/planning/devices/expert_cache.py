@@ -60,7 +60,10 @@ def with_expert_caches(
         node = topology.by_id[seat.node_id]
         others = tuple(each for each in seats if each.node_id == seat.node_id and each is not seat)
         node = reduce(beside, memory_in_turn(card, replace(least, seats=others), [node], chunk_tokens), node)
-        seats[index] = replace(seat, offload=_offload(offload_needs(card, least, chunk_tokens), node, seat, size))
+        seats[index] = replace(
+            seat,
+            offload=_offload(offload_needs(placement.engine_of(seat), card, least, chunk_tokens), node, seat, size),
+        )
     return with_snapshots(card, replace(least, seats=tuple(seats)), topology.nodes, chunk_tokens)
 
 
@@ -69,7 +72,7 @@ def _offload(needs: OffloadNeeds, node: NodeCard, seat: Seat, size: int) -> Offl
     if plain.expert_cache_bytes:
         if plain.expert_cache_bytes == size and (kept := _with_cache(needs, node, seat, size)):
             return kept
-        gpus = [gpu for each in reversed(plain.gpus) if (gpu := node.device(each.device_id))]
+        gpus = [gpu for each in reversed(plain.gpus) if (gpu := node.device(needs.engine, each.device_id))]
         refilled = Offloads(needs, node, gpus=gpus).fitting(seat.start, seat.end)
         plain = next(refilled, replace(plain, expert_cache_bytes=0))
     return _with_cache(needs, node, replace(seat, offload=plain), size) or plain

@@ -1,4 +1,4 @@
-"""Divides the layers of a llama.cpp seat among a node's GPUs, its RAM and its disk. Pure.
+"""Divides the layers of an offloaded seat among a node's GPUs, its RAM and its disk. Pure.
 
 Every token reads all of a layer's attention, but only a few of its experts. So when memory is short, weights are moved
 in this order:
@@ -24,7 +24,7 @@ class Offloads:
     """Finds the ways to divide one model's layers among one node's GPUs, RAM and disk.
 
     Args:
-        needs: the model's memory needs with llama.cpp.
+        needs: the model's memory needs with the engine.
         node: the node's card, which gives its free memory.
         allows_disk: whether experts may stay on the disk.
         gpus: the node's GPUs, the fastest first. By default, in the order of its card.
@@ -38,10 +38,10 @@ class Offloads:
         allows_disk: bool = False,
         gpus: Sequence[EngineDevice] | None = None,
     ) -> None:
-        devices = devices_for(node, needs.card)
+        devices = devices_for(node, needs.card, needs.engine)
         self._needs = needs
         self._gpus = tuple(each for each in devices if not each.is_cpu) if gpus is None else tuple(gpus)
-        self._ram = ram_pool(node)
+        self._ram = ram_pool(node, needs.engine)
         self._allows_disk = allows_disk and self._ram is not None and bool(needs.experts[-1])
         self._free = Counter[str]({pool: node.free_bytes(pool) for pool in (MAIN_POOL, *(d.pool for d in devices))})
         self.free_bytes = self._free.total()

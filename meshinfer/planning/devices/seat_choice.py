@@ -1,11 +1,9 @@
-"""Chooses the engine and the devices of a seat on a node that has llama.cpp, and presents the node to the searches.
+"""Chooses the engine and the devices of a seat on a node with an offloading engine, and presents the node to the searches.
 
 Pure.
 
-A block is the layers between two legal cuts. For a range of blocks, MLX is compared with the fastest llama.cpp offload
-that fits (`offloads`). MLX is chosen unless measurements show that llama.cpp is clearly faster. Assumed speeds are
-enough if only llama.cpp can use a discrete GPU. They are also enough if MLX lacks the CPU kernels, as on Windows, which
-makes it ten times slower.
+A block is the layers between two legal cuts. For a range of blocks, the default engine is compared with the fastest
+offload that fits (`offloads`). It is chosen unless that offload is clearly faster, and the speeds are `is_comparable`.
 
 The searches need hosts whose cost is a sum over blocks. But a block costs more once the GPU is full, and more again
 once the RAM is full. So the node is presented as several alternative hosts, called *levels*. Each level holds more
@@ -31,13 +29,14 @@ from math import sqrt
 from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds
 from meshinfer.planning.capacity.offload_memory import ARITHMETIC, OffloadNeeds, devices_for
 from meshinfer.planning.costs.cost import worth_moving
-from meshinfer.planning.costs.measured import device_rates, gpus_beside_cpu, has_device_speeds, has_speeds
+from meshinfer.planning.costs.measured import device_rates, is_comparable
 from meshinfer.planning.costs.stage_speeds import ExpertPlace, expert_speed, layer_runs
 from meshinfer.planning.devices.offloads import Offloads
 from meshinfer.planning.search.stage_hosts import NodeTraits, StageHost, StageHosts, with_layer_count
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, NO_OFFLOAD, Offload
+from meshinfer.topology.engines import DEFAULT_ENGINE
+from meshinfer.topology.placement import NO_OFFLOAD, Offload
 
 SAME_LEVEL = 1.03
 """A node gets only one set of cost tables if its time per layer rises by less than this factor as memory fills."""
@@ -54,19 +53,19 @@ class SeatChoice:
     chunk_cost: int
     """The stage's time for one prefill chunk, in the units of `StageHost.chunk_cost`."""
     main: StageHost
-    """The cost tables of MLX or, with llama.cpp, of the device that runs the last layer."""
+    """The cost tables of the device that runs the last layer."""
 
 
 class NodeEngines:
     """A node's engine and device choices in one planning problem. Ranges are positions in `by_block.bounds`.
 
     Args:
-        node: a node that offers llama.cpp.
-        traits: the node's traits when it runs MLX.
-        needs: the model's memory needs with llama.cpp.
+        node: a node that offers an offloading engine.
+        traits: the node's traits with the default engine.
+        needs: the model's memory needs with each offloading engine of the node.
         by_block: builds cost tables with one entry per block of layers.
         by_layer: builds cost tables with one entry per layer, since an offload may divide a block.
-        has_mlx: whether MLX is a choice too.
+        has_default: whether the default engine is a choice too.
         allows_disk: whether experts may stay on the disk.
     """
 
@@ -74,22 +73,25 @@ class NodeEngines:
         self,
         node: NodeCard,
         traits: NodeTraits,
-        needs: OffloadNeeds,
+        needs: Sequence[OffloadNeeds],
         by_block: StageHosts,
         by_layer: StageHosts,
         *,
-        has_mlx: bool,
+        has_default: bool,
         allows_disk: bool,
     ) -> None:
-        self._node, self._traits, self._needs = node, traits, needs
+        self._node, self._traits, self._needs = node, traits, {each.engine: each for each in needs}
         self._by_block, self._by_layer, self._bounds = by_block, by_layer, by_block.bounds
-        self._mlx = by_block.node(replace(traits, layers=0)) if has_mlx else None
-        devices = devices_for(node, needs.card)
-        self._rates = {each.device_id: device_rates(node, each.device_id, needs.card) for each in devices}
-        self._measured = {each.device_id for each in devices if has_device_speeds(node, each)}
-        self._times: dict[tuple[str, ExpertPlace], StageHost] = {}
-        gpus = sorted((each for each in devices if not each.is_cpu), key=lambda gpu: self._on(gpu.device_id).run[-1])
-        self._offloads = Offloads(needs, node, allows_disk=allows_disk, gpus=gpus)
+        self._default = by_block.node(replace(traits, layers=0)) if has_default else None
+        self._times: dict[tuple[str, str, ExpertPlace], StageHost] = {}
+        self._devices = [device for each in needs for device in devices_for(node, each.card, each.engine)]
+        gpus = sorted(
+            (it for it in self._devices if not it.is_cpu), key=lambda it: self._on(it.engine, it.device_id).run[-1]
+        )
+        self._offloads = {
+            engine: Offloads(each, node, allows_disk=allows_disk, gpus=[gpu for gpu in gpus if gpu.engine == engine])
+            for engine, each in self._needs.items()
+        }
         self._choices: dict[tuple[int, int], SeatChoice | None] = {}
 
     # --- one range ------------------------------------------------------------------------------
@@ -105,69 +107,74 @@ class NodeEngines:
         if chosen := self.choice(start, end):
             return chosen.engine, chosen.offload
         first, last = self._bounds[start], self._bounds[end]
-        fullest = self._offloads.fullest(first, last)
-        if self._mlx is not None:
-            mlx = self._by_block.capacity(self._traits)
-            lacking = self._needs.seat_memory(first, last, fullest, self._node).shortfall_bytes
-            if mlx.need(first, last) - mlx.free_bytes <= lacking:
-                return DEFAULT_ENGINE, NO_OFFLOAD
-        return LLAMA_ENGINE, fullest
+        lacking: dict[tuple[str, Offload], int] = {}
+        if self._default is not None:
+            capacity = self._by_block.capacity(self._traits)
+            lacking[DEFAULT_ENGINE, NO_OFFLOAD] = capacity.need(first, last) - capacity.free_bytes
+        for engine, needs in self._needs.items():
+            fullest = self._offloads[engine].fullest(first, last)
+            lacking[engine, fullest] = needs.seat_memory(first, last, fullest, self._node).shortfall_bytes
+        return min(lacking, key=lacking.__getitem__)
 
     def _choose(self, start: int, end: int) -> SeatChoice | None:
         first, last = self._bounds[start], self._bounds[end]
-        offloads = (self._priced(first, last, each) for each in self._offloads.fitting(first, last))
-        llama = min(offloads, key=lambda each: each.cost, default=None)
-        if self._mlx is None or not self._mlx.allows(start, end):
-            return llama
-        cost = self._mlx.cost(start, end)
-        if llama and worth_moving(cost, llama.cost):
-            used = {run.device_id for run in layer_runs(first, last, llama.offload)}
-            is_measured = has_speeds(self._node) and used <= self._measured
-            if is_measured or used & gpus_beside_cpu(self._node) or self._node.arithmetic.converts_weights:
-                return llama
-        return SeatChoice(DEFAULT_ENGINE, NO_OFFLOAD, cost, self._mlx.chunk_cost(start, end), self._mlx)
+        fitting = ((engine, each) for engine, it in self._offloads.items() for each in it.fitting(first, last))
+        best = min((self._priced(first, last, *each) for each in fitting), key=lambda each: each.cost, default=None)
+        if self._default is None or not self._default.allows(start, end):
+            return best
+        cost = self._default.cost(start, end)
+        if best and worth_moving(cost, best.cost):
+            used = [self._node.device(best.engine, run.device_id) for run in layer_runs(first, last, best.offload)]
+            if is_comparable(self._node, used):
+                return best
+        return SeatChoice(DEFAULT_ENGINE, NO_OFFLOAD, cost, self._default.chunk_cost(start, end), self._default)
 
-    def _priced(self, first: int, last: int, offload: Offload) -> SeatChoice:
-        """Compute the cost of running layers `[first, last)` on llama.cpp with `offload`."""
+    def _priced(self, first: int, last: int, engine: str, offload: Offload) -> SeatChoice:
+        """Compute the cost of running layers `[first, last)` with `offload`."""
+        on = partial(self._on, engine)
         runs = layer_runs(first, last, offload)
         cost = chunk = 0
         for run in runs:
-            host = self._on(run.device_id, run.experts)
+            host = on(run.device_id, run.experts)
             cost += host.run[run.end] - host.run[run.start]
             chunk += host.chunk[run.end] - host.chunk[run.start]
         for device_id in {*(run.device_id for run in runs), *(CPU_DEVICE for run in runs if run.experts)}:
-            cost, chunk = cost + self._on(device_id).once, chunk + self._on(device_id).chunk_once
-        main = self._on(runs[-1].device_id)
+            cost, chunk = cost + on(device_id).once, chunk + on(device_id).chunk_once
+        main = on(runs[-1].device_id)
         if first == 0:
             cost, chunk = cost + main.first_once, chunk + main.first_chunk_once
         cost += main.last_once if last == self._bounds[-1] else 0
-        return SeatChoice(LLAMA_ENGINE, offload, cost, chunk, main)
+        return SeatChoice(engine, offload, cost, chunk, main)
 
-    def _on(self, device_id: str, experts: ExpertPlace = "") -> StageHost:
+    def _on(self, engine: str, device_id: str, experts: ExpertPlace = "") -> StageHost:
         """Return a device's per-layer cost tables, with the experts stored in the given place."""
-        if (device_id, experts) not in self._times:
-            gpu = None if device_id == CPU_DEVICE else self._rates[device_id]
+        if (key := (engine, device_id, experts)) not in self._times:
+            needs = self._needs[engine]
+            rates, cpu = (device_rates(self._node, engine, each, needs.card) for each in (device_id, CPU_DEVICE))
             traits = replace(
                 self._traits,
-                rates=self._rates[device_id],
+                rates=rates,
                 arithmetic=ARITHMETIC,
-                kv_format=self._needs.kv_format,
-                experts=expert_speed(self._node, self._rates[CPU_DEVICE], experts, gpu) if experts else None,
+                kv_format=needs.kv_format,
+                experts=expert_speed(self._node, cpu, experts, None if device_id == CPU_DEVICE else rates),
             )
-            self._times[device_id, experts] = replace(self._by_layer.times(traits), engine=LLAMA_ENGINE)
-        return self._times[device_id, experts]
+            self._times[key] = replace(self._by_layer.times(traits), engine=engine)
+        return self._times[key]
+
+    def _fits(self, first: int, last: int) -> bool:
+        return any(each.fits(first, last) for each in self._offloads.values())
 
     # --- for the searches -----------------------------------------------------------------------
 
     @cached_property
     def _latest(self) -> tuple[int, ...]:
-        """For each first layer block, the end of the longest range that fits on the node with either engine."""
+        """For each first layer block, the end of the longest range that fits on the node with any engine."""
         bounds, last = self._bounds, len(self._bounds) - 1
         ends: list[int] = []
         end = 0
         for start in range(last + 1):
-            end = max(end, start, self._mlx.latest[start] if self._mlx else 0)
-            fits = partial(self._offloads.fits, bounds[start])
+            end = max(end, start, self._default.latest[start] if self._default else 0)
+            fits = partial(self._fits, bounds[start])
             if start == 0:
                 end += bisect_left(bounds[end + 1 :], True, key=lambda bound, fits=fits: not fits(bound))
             while end < last and fits(bounds[end + 1]):
@@ -178,12 +185,13 @@ class NodeEngines:
     @cached_property
     def capacity(self) -> NodeCapacity:
         """The node's capacity, with all its memory pools treated as one."""
-        needs, count = self._needs, self._bounds[-1]
+        engine = max(self._offloads, key=lambda each: self._offloads[each].free_bytes)
+        needs, count = self._needs[engine], self._bounds[-1]
         everywhere, first = needs.in_ram_anyway(count - 1, count - 1).total, needs.on_cpu(0, 0, NO_OFFLOAD).total
         last = needs.on_cpu(count, count, NO_OFFLOAD).total
         sums = RangeNeeds(needs.whole, max(0, first - everywhere), last - everywhere, 0, everywhere)
         reach = {first: self._bounds[end] for first, end in zip(self._bounds, self._latest, strict=True)}
-        return NodeCapacity(sums, self._node.runner_overhead_bytes, self._offloads.free_bytes, reach)
+        return NodeCapacity(sums, self._node.runner_overhead_bytes, self._offloads[engine].free_bytes, reach)
 
     def hosts(self, halvings: int) -> tuple[StageHost, ...]:
         """Model the node for the search as up to 2 ** `halvings` + 1 alternative cost tables, largest last.
@@ -193,7 +201,9 @@ class NodeEngines:
         latest = self._latest
         start = max(range(len(latest)), key=lambda position: latest[position] - position)
         most = latest[start] - start
-        shape = self._in_blocks(min(map(self._on, self._rates), key=lambda host: host.run[-1]))
+        shape = self._in_blocks(
+            min((self._on(it.engine, it.device_id) for it in self._devices), key=lambda host: host.run[-1])
+        )
         if not most:
             return (replace(shape, latest=latest),)
 

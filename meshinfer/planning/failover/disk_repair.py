@@ -33,6 +33,7 @@ from meshinfer.planning.plan import Plan
 from meshinfer.planning.search.placement_check import predict_placement, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import DEFAULT_ENGINE, engine_title
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 
@@ -164,7 +165,7 @@ class DiskRepair:
             is_off = any(not node.fails_over_to_disk for node in self.left.nodes)
             return "the setting failover_to_disk is off" if is_off else "no other laptop can run it"
         if not reads_experts_from_disk(self.card) and self.old.engines == DEFAULT_ALONE:
-            return "MLX cannot read its experts one by one"
+            return f"{engine_title(DEFAULT_ENGINE)} cannot read its experts one by one"
         return "" if self._takers else NO_FILES
 
     @property

@@ -32,7 +32,7 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.settling import LEAST_GAIN
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.placement import Placement, Seat
 
 DETECT_SECONDS = 0.5
 """Time from an agent's exit until the next epoch's channels are open. A suspended machine is noticed 1.5 s later."""
@@ -285,9 +285,9 @@ def _predicted(failover: Failover, placed: PlacedModel, new: Placement, before: 
 
 
 def _is_on_gpu(placement: Placement, seat: Seat, topology: Topology) -> bool:
-    if placement.engine_of(seat) == LLAMA_ENGINE:
+    if placement.profile_of(seat).offloads:
         return seat.offload.uses_only_gpus(seat.layers)
-    return not topology.by_id[seat.node_id].is_cpu
+    return not topology.by_id[seat.node_id].main_device.is_cpu
 
 
 def _overlap(one: Seat, other: Seat) -> range:
@@ -305,7 +305,7 @@ def _restore_seconds(
     The blocks are read from the disk of `holder`, and sent to the target's node if that is another node.
     """
     layers, node = _overlap(source, target), topology.by_id[target.node_id]
-    size_bytes = card.cache_bytes(layers.start, layers.stop, tokens, 1, node.arithmetic) // target.ranks
+    size_bytes = card.cache_bytes(layers.start, layers.stop, tokens, 1, node.main_device.arithmetic) // target.ranks
     transfer = transfer_seconds(topology, holder, node.node_id, size_bytes) if holder != node.node_id else 0.0
     return transfer + size_bytes / (node.disk_bytes_per_second or UNMEASURED_DISK)
 
@@ -316,6 +316,8 @@ def _load_seconds(placed: PlacedModel, seat: Seat, topology: Topology) -> float:
     if any(each.standby == seat and each.is_loaded for each in reports):
         return 0.0
     layers = placed.card.layers[seat.start : seat.start + seat.offload.disk_expert_layers]
-    unread = sum(layer.experts * layer.expert.resident(node.arithmetic) for layer in layers)
-    weight_bytes = max(0, placed.card.weight_bytes(seat.start, seat.end, node.arithmetic) - unread) // seat.ranks
+    unread = sum(layer.experts * layer.expert.resident(node.main_device.arithmetic) for layer in layers)
+    weight_bytes = (
+        max(0, placed.card.weight_bytes(seat.start, seat.end, node.main_device.arithmetic) - unread) // seat.ranks
+    )
     return START_SECONDS + weight_bytes / (node.disk_bytes_per_second or UNMEASURED_DISK)

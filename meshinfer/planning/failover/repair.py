@@ -49,8 +49,9 @@ from meshinfer.planning.search.cut_points import boundaries
 from meshinfer.planning.search.placement_check import validate_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import BackupReport
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, Placement, Seat
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.topology.seat_channels import node_hops, seat_channels
 
 MAX_TRIED = 256

@@ -35,9 +35,10 @@ from meshinfer.planning.failover.losses import PlacedModel
 from meshinfer.planning.files.stored_layers import has_files, missing_ranges, stored_layers
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import BackupReport, HeldModel, NodeCard
+from meshinfer.topology.engines import profile_of
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import KvFormat
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.placement import Placement, Seat
 
 _FREE_DISK_SHARE = 0.1
 """The share of a disk that must stay free after copying layers in advance for a failover to experts on disk."""
@@ -166,7 +167,7 @@ def _shares(
     left = range(seat.start, seat.end)[:: -1 if is_reversed else 1]
     for node in (backup.emptied, *others):
         room_bytes = free_for(node, card, placement.forced_engine) - node.runner_overhead_bytes
-        sizes = list(accumulate(card.layers[at].weights.resident(node.arithmetic) for at in left))
+        sizes = list(accumulate(card.layers[at].weights.resident(node.main_device.arithmetic) for at in left))
         count = bisect_right(sizes, room_bytes)
         if count:
             yield node.node_id, (min(left[:count]), max(left[:count]) + 1)
@@ -251,12 +252,12 @@ def _runs_whole(card: NodeCard, placement: Placement) -> bool:
 
 
 def _flops(card: NodeCard) -> float:
-    speeds = (*card.speeds, *(each for device in card.devices for each in device.speeds))
+    speeds = (each for device in card.engine_devices for each in device.speeds)
     return max((each.speed.flops_per_second for each in speeds), default=0.0)
 
 
 def _free_bytes(card: NodeCard, engine: str) -> int:
-    further = sum(card.free_bytes(each.pool) for each in card.pools) if engine == LLAMA_ENGINE else 0
+    further = sum(card.free_bytes(each.pool) for each in card.pools) if profile_of(engine).offloads else 0
     return card.memory_free_bytes + further
 
 

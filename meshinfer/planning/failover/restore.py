@@ -126,7 +126,7 @@ def cache_move_seconds(old: Placement, new: Placement, topology: Topology, card:
         nodes = topology.by_id[source.node_id], topology.by_id[target.node_id]
         if not all(node.stores_cache for node in nodes):
             return inf
-        size_bytes = sized.cache_bytes(start, end, tokens, 1, nodes[1].arithmetic) // target.ranks
+        size_bytes = sized.cache_bytes(start, end, tokens, 1, nodes[1].main_device.arithmetic) // target.ranks
         return transfer_seconds(topology, source.node_id, target.node_id, size_bytes)
 
     transfer = max(fsum(seconds(source, target) for source in old.seats) for target in new.seats)

@@ -19,7 +19,7 @@ from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel
 from meshinfer.topology.graph import Topology, quantise
-from meshinfer.topology.placement import LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.placement import Placement, Seat
 
 if TYPE_CHECKING:
     from meshinfer.planning.plan import Plan
@@ -98,8 +98,7 @@ def load_seconds(plan: Plan, topology: Topology) -> float:
     for seat, memory in zip(plan.placement.seats, plan.memory, strict=True):
         node = topology.by_id.get(seat.node_id)
         read_seconds = memory.weight_bytes / ((node.disk_bytes_per_second if node else 0) or UNMEASURED_DISK)
-        # MLX reads each layer when it has arrived; llama.cpp waits for all.
-        waits = seat.node_id in fetching and plan.placement.engine_of(seat) == LLAMA_ENGINE
+        waits = seat.node_id in fetching and not plan.placement.profile_of(seat).loads_while_fetching
         ends.append(read_seconds + waits * fetch_seconds)
     return max(ends)
 

@@ -10,16 +10,23 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import permutations
 
-from meshinfer.planning.capacity.offload_memory import ARITHMETIC, llama_devices
-from meshinfer.planning.costs.measured import UNMEASURED_WITHOUT_KERNELS, has_device_speeds, has_speeds
-from meshinfer.planning.devices.engines import BOTH
+from meshinfer.planning.capacity.offload_memory import known_devices
+from meshinfer.planning.costs.measured import UNMEASURED_WITHOUT_KERNELS, has_speeds
+from meshinfer.planning.devices.engines import offloading
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, RAM_POOL, EngineDevice, MemoryPool
+from meshinfer.topology.devices import (
+    RAM_POOL,
+    Device,
+    DeviceUse,
+    EngineDevice,
+    MemoryPool,
+    cpu_device,
+)
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
-from meshinfer.topology.placement import LLAMA_ENGINE
 from meshinfer.topology.speed import KindSpeed, NodeSpeed, engine_kind
 
 TYPICAL_CPU = NodeSpeed(2e10, 1.5e11, 3e-4, 2e-4, 3e-5, attention_flops_per_second=1.5e11)
@@ -52,55 +59,66 @@ def can_install(node: NodeCard, extra: str) -> bool:
 
 
 def with_extra(node: NodeCard, extra: str) -> NodeCard:
-    """The node's card as if the optional package `extra` were installed. For llama.cpp, its devices are guessed."""
+    """The node's card as if the optional package `extra` were installed. For an engine, its devices are guessed."""
     if not can_install(node, extra):
         return node
     node = replace(node, extras=(*node.extras, extra))
-    if extra != LLAMA_ENGINE:
+    if not (engine := next((each.name for each in PROFILES.values() if each.extra == extra), "")):
         return node
-    devices, pools = () if node.has_discrete_gpu else llama_devices(node), node.pools
-    if node.has_discrete_gpu and not node.main_node_id and (ram := node.idle_ram_bytes):
-        devices = (EngineDevice(CPU_DEVICE, "", CPU_DEVICE, ram, shares_ram=True, pool=RAM_POOL),)
-        pools = (MemoryPool(RAM_POOL, ram, ram),)
-    if not node.is_cpu or node.idle_gpu_bytes == 0:
-        backend = "" if node.is_cpu else "CUDA" if node.has_discrete_gpu else "Metal"
-        devices += (EngineDevice(_GPU, "", backend, node.memory_total_bytes, shares_ram=not node.has_discrete_gpu),)
+    main, pools = node.main_device, node.pools
+    devices = () if main.is_discrete else known_devices(node, engine)
+    if main.is_discrete and not node.main_node_id and (ram := node.idle_ram_bytes):
+        devices, pools = (cpu_device(engine, ram, RAM_POOL),), (MemoryPool(RAM_POOL, ram, ram),)
+    if not main.is_cpu or node.idle_gpu_bytes == 0:
+        backend = "" if main.is_cpu else "CUDA" if main.is_discrete else "Metal"
+        devices += (EngineDevice(_GPU, "", backend, node.memory_total_bytes, main.shares_ram, engine=engine),)
     elif vram := node.idle_gpu_bytes:
-        devices += (EngineDevice(_GPU, "", "", vram, shares_ram=False, pool=_GPU),)
+        devices += (EngineDevice(_GPU, "", "", vram, False, _GPU, engine=engine),)
         pools = (MemoryPool(_GPU, vram, vram * 9 // 10),)
-    return replace(node, engines=BOTH, devices=devices, pools=pools)
+    engines = tuple(dict.fromkeys((DEFAULT_ENGINE, *node.engines, engine)))
+    return replace(node.with_devices(engine, devices), engines=engines, pools=pools)
 
 
 def prepared_for(node: NodeCard, card: ModelCard) -> NodeCard:
     """Return the node's card as if it had the model's files and had measured their formats on every device.
 
-    If only one engine has measured a device, the other engine borrows that speed. MLX without the CPU kernels is
+    If only one engine has measured a device, the others borrow that speed. An engine without the CPU kernels is
     excluded, because it is much slower.
     """
-    devices = llama_devices(node) if LLAMA_ENGINE in node.engines and (node.devices or node.is_cpu) else ()
-    measured = {each.device_id: each.speeds for each in devices if has_device_speeds(node, each)}
-    mlx = node.speeds if has_speeds(node) else ()
+    for engine in offloading(node.engines) if node.main_device.is_cpu else ():
+        node = node.with_devices(engine, known_devices(node, engine))
     typical_cpu = TYPICAL_CPU.slower(_TYPICAL_CORES / min(node.cpu_cores or _TYPICAL_CORES, _MOST_CORES))
-    typical_cpu = typical_cpu.slower(1 / _GAMING_CPU_GAIN) if node.has_discrete_gpu else typical_cpu
-    if node.arithmetic.converts_weights:
-        mlx = mlx or _only(UNMEASURED_WITHOUT_KERNELS)
-    else:
-        shared = next((each.device_id for each in devices if each.pool == MAIN_POOL and each.is_cpu == node.is_cpu), "")
-        typical = typical_cpu if node.is_cpu else _TYPICAL_DISCRETE_GPU if node.has_discrete_gpu else TYPICAL_GPU
-        mlx = mlx or measured.get(shared) or _only(typical)
-        measured.setdefault(shared, mlx)
-    cpu = _four_bits(measured.setdefault(CPU_DEVICE, _only(typical_cpu)))
+    typical_cpu = typical_cpu.slower(1 / _GAMING_CPU_GAIN) if node.main_device.is_discrete else typical_cpu
 
-    def speeds_of(device: EngineDevice) -> tuple[KindSpeed, ...]:
-        return _with_formats(measured.get(device.device_id) or _only(_typical_gpu(device, cpu)), card, ARITHMETIC)
+    def measured(entry: Device) -> tuple[KindSpeed, ...]:
+        return next((it.speeds for it in entry.uses if has_speeds(node, it) and not it.arithmetic.converts_weights), ())
+
+    def speeds_of(entry: Device, use: DeviceUse) -> tuple[KindSpeed, ...]:
+        if has_speeds(node, use):
+            return use.speeds
+        if use.arithmetic.converts_weights:
+            return _only(UNMEASURED_WITHOUT_KERNELS)
+        if borrowed := measured(entry):
+            return borrowed
+        if use.is_cpu:
+            return _only(typical_cpu)
+        if any(each.engine == DEFAULT_ENGINE for each in entry.uses):
+            return _only(TYPICAL_GPU if entry.shares_ram else _TYPICAL_DISCRETE_GPU)
+        cpus = (
+            speeds_of(each, it) for each in node.devices for it in each.uses if it.is_cpu and it.engine == use.engine
+        )
+        return _only(_typical_gpu(entry, _four_bits(next(cpus, _only(typical_cpu)))))
+
+    def prepared(entry: Device) -> Device:
+        uses = (replace(it, speeds=_with_formats(speeds_of(entry, it), card, it.arithmetic)) for it in entry.uses)
+        return replace(entry, uses=tuple(uses))
 
     return replace(
         node,
         models=(HeldModel(card.model_id, card.digest, 0),),
         disk_bytes_per_second=node.disk_bytes_per_second or _MAPPED_BYTES_PER_SECOND,
         disk_read_bytes_per_second=node.disk_read_bytes_per_second or _READ_BYTES_PER_SECOND,
-        speeds=_with_formats(mlx, card, node.arithmetic),
-        devices=tuple(replace(each, speeds=speeds_of(each)) for each in devices),
+        devices=tuple(map(prepared, node.devices)),
     )
 
 
@@ -132,7 +150,7 @@ def _four_bits(speeds: Collection[KindSpeed]) -> NodeSpeed:
     return by_kind[next(kind for kind in (*_FOUR_BITS, *by_kind) if kind in by_kind)]
 
 
-def _typical_gpu(device: EngineDevice, cpu: NodeSpeed) -> NodeSpeed:
+def _typical_gpu(device: Device, cpu: NodeSpeed) -> NodeSpeed:
     """The speed of an unmeasured GPU beside this CPU. A discrete one is at least twice as fast."""
     if device.shares_ram:
         flops = cpu.flops_per_second * TYPICAL_INTEGRATED_GPU.flops_per_second / TYPICAL_CPU.flops_per_second

@@ -24,12 +24,12 @@ from math import inf
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP
+from meshinfer.planning.devices.engines import extra_of
 from meshinfer.planning.files.expected_mesh import can_install, idle
 from meshinfer.planning.files.form_prices import TURN, Candidate
 from meshinfer.planning.files.model_form import MLX_FORM, ModelForm
 from meshinfer.planning.reports.preview_texts import names
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import LLAMA_ENGINE
 
 LEAST_CONTEXTS = TURN.context_tokens, CONTEXT_STEP
 """The context lengths that must fit beside a model's weights: the preferred length, then the minimum."""
@@ -95,7 +95,7 @@ def best_form(
             plain = _without_consent(usual) or _without_consent(candidates(CONTEXT_STEP))
             unasked = best if best in plain else _preferred(plain, at_hand)
             fallback = _fallback(best, rivals)
-            needs_llama = best.installers if best.form.useful_extra == LLAMA_ENGINE else ()
+            needs_llama = best.installers if extra_of(best.form.engines) else ()
             why = _why(mesh, best, rivals, at_hand)
             return FormChoice(best.form, why, needs_llama, best.fits_memory, bool(fallback), fallback, best, unasked)
     # No format fits, but more nodes may join later. Return the one that would be fastest on the present nodes.

@@ -14,13 +14,12 @@ from math import inf
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
-from meshinfer.planning.capacity.offload_memory import ARITHMETIC
 from meshinfer.planning.capacity.pool_sizes import context_limit, fits_in_some_order, longest_context
 from meshinfer.planning.capacity.room import AGENT_TOKENS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
-from meshinfer.planning.costs.measured import NodeRates, device_rates, node_rates
+from meshinfer.planning.costs.measured import node_rates
 from meshinfer.planning.costs.work import model_work
-from meshinfer.planning.devices.engines import engines_on, free_for
+from meshinfer.planning.devices.engines import engines_on, free_for, usable_devices
 from meshinfer.planning.files.expected_mesh import can_install, linked, prepared_for, with_extra
 from meshinfer.planning.files.model_form import ModelForm
 from meshinfer.planning.model_card import ModelCard, with_kv_format, with_vision, without_mtp
@@ -28,12 +27,11 @@ from meshinfer.planning.planner import best_plan
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
-from meshinfer.topology.devices import MAIN_POOL
+from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE, Placement
+from meshinfer.topology.placement import Placement
 
 TURN = Workload(prompt_tokens=2000, output_tokens=300, cached_tokens=8000, has_chosen_sizes=True)
 """The reference request for comparing a model's formats and quantisations: a coding agent's turn.
@@ -73,22 +71,17 @@ def fastest_device(node: NodeCard, card: ModelCard) -> DeviceTime:
     """
     stored = with_kv_format(card, DEFAULT_KV_FORMAT)
 
-    def timed(rates: NodeRates, arithmetic: Arithmetic, pool: str) -> DeviceTime:
+    def timed(device: EngineDevice) -> DeviceTime:
+        rates = node_rates(node, card, device)
         work, stage = (
-            model_work(stored, arithmetic),
+            model_work(stored, device.arithmetic),
             StageSpeed(0, card.layer_count, (rates.layers,), heads=(rates.head,)),
         )
         prefill = prefill_time(work, stage, TURN.prompt_tokens, TURN.cached_tokens + TURN.prompt_tokens / 2)
         decode = decode_time(work, stage, 1, TURN.cached_tokens + TURN.prompt_tokens)
-        return DeviceTime(prefill.seconds, TURN.output_tokens * decode.seconds, node.usable_bytes(pool))
+        return DeviceTime(prefill.seconds, TURN.output_tokens * decode.seconds, node.usable_bytes(device.pool))
 
-    engines, times = engines_on(node, card), [DeviceTime(inf, inf, 0)]
-    if DEFAULT_ENGINE in engines:
-        times.append(timed(node_rates(node, card), node.arithmetic, MAIN_POOL))
-    if LLAMA_ENGINE in engines:
-        devices = (each for each in node.devices if not node.avoids(card.digest, each.device_id))
-        times += (timed(device_rates(node, each.device_id, card), ARITHMETIC, each.pool) for each in devices)
-    return min(times, key=lambda each: each.seconds)
+    return min(map(timed, usable_devices(node, card)), key=lambda each: each.seconds, default=DeviceTime(inf, inf, 0))
 
 
 def turn_seconds(placement: Placement, mesh: Topology, card: ModelCard) -> float:
@@ -210,7 +203,7 @@ class Candidate:
         """The nodes that must install the optional package, such as llama.cpp, to run their seats."""
         if not (self.installs and (placement := self.placement)):
             return ()
-        seats = (seat for seat in placement.seats if self._card.extra or placement.engine_of(seat) == LLAMA_ENGINE)
+        seats = (seat for seat in placement.seats if self._card.extra or placement.profile_of(seat).extra)
         users = sorted({seat.node_id for seat in seats})
         return tuple(each for each in users if can_install(self._topology.by_id[each], self.form.useful_extra))
 

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from meshinfer.base.ids import ModelId
+from meshinfer.planning.devices.engines import extra_of
 from meshinfer.planning.model_card import EngineCard, LayerCard, ModelCard, TensorBytes
-from meshinfer.topology.placement import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.engines import profile_of
 
 FormName = Literal["mlx", "gguf"]
 MLX_FORM: Final = "mlx"
@@ -33,7 +34,7 @@ def form_for(engine: str | None, experts_on_disk: bool = False) -> str:
 
     Pass `experts_on_disk` only if MLX cannot read this model's experts from disk (`ChosenForm.suits_disk`).
     """
-    return MLX_FORM if engine == DEFAULT_ENGINE else GGUF_FORM if engine == LLAMA_ENGINE or experts_on_disk else ""
+    return profile_of(engine or "").form or (GGUF_FORM if experts_on_disk else "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +76,7 @@ class ModelForm:
     @property
     def useful_extra(self) -> str:
         """The optional package that these files need, or that adds an engine for them. Empty if there is none."""
-        return LLAMA_ENGINE if LLAMA_ENGINE in self.engines else self.extra
+        return extra_of(self.engines) or self.extra
 
     @property
     def title(self) -> str:

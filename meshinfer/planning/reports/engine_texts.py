@@ -7,23 +7,17 @@ from collections.abc import Sequence
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import format_bytes, format_rate
-from meshinfer.planning.capacity.offload_memory import MAX_SLOTS, OffloadNeeds, llama_devices
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds, known_devices
 from meshinfer.planning.costs.stage_speeds import layer_runs
-from meshinfer.planning.devices.engines import (
-    BOTH,
-    DEFAULT_ALONE,
-    Engines,
-    cut_points,
-    engines_of,
-    lacking_llama,
-)
+from meshinfer.planning.devices.engines import Engines, cut_points, engines_of, lacking_extra, offloading
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.reports.plan_texts import takes
 from meshinfer.planning.reports.preview_texts import names, refusal, verb, with_summary
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import DEFAULT_ENGINE, engine_title, profile_of
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import DEFAULT_ENGINE, DIRECT, LLAMA_ENGINE, Placement, Seat, engine_title
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 
 def titles(engines: Sequence[str]) -> str:
@@ -34,14 +28,16 @@ def titles(engines: Sequence[str]) -> str:
 def runs_on(topology: Topology, placement: Placement, seat: Seat) -> str:
     """A seat's engine and devices: `llama.cpp on RTX 3060, experts of 30 layers in RAM`."""
     node, engine = topology.by_id.get(seat.node_id), placement.engine_of(seat)
-    if engine != LLAMA_ENGINE:
+    if not profile_of(engine).offloads:
         apart = ", experts on the disk" if seat.offload.expert_slots else ""
-        return (f"{engine_title(engine)} on {node.accelerator}" if node else engine_title(engine)) + apart
+        return (f"{engine_title(engine)} on {node.main_device.name}" if node else engine_title(engine)) + apart
     devices, experts = Counter[str](), Counter[str]()
     for run in layer_runs(seat.start, seat.end, seat.offload):
         devices[run.device_id] += run.end - run.start
         experts[run.experts] += run.end - run.start
-    named = {each.device_id: each.name for each in (node.devices if node else ()) if each.name and not each.is_cpu}
+    named = {
+        each.device_id: each.name for each in (node.devices_of(engine) if node else ()) if each.name and not each.is_cpu
+    }
     used = (
         named.get(device_id, device_id) + (f" ({_layers(count)})" if len(devices) > 1 else "")
         for device_id, count in reversed(devices.items())
@@ -70,27 +66,27 @@ def no_engine(card: ModelCard, forced: str, do: str = "Leave out --engine.") -> 
     )
 
 
-def beyond_llama(card: ModelCard, concurrency: int, strategy: str, channel: str) -> str:
-    """Why llama.cpp cannot run with this concurrency, strategy and channel. Empty if it can."""
-    either = " or --engine" if engines_of(card) == BOTH else ""
-    if strategy not in {"", "pipeline"}:
-        return f"llama.cpp has no tensor groups, so it runs {card.model_id} only as a pipeline. Leave out --strategy{either}."
-    if channel not in {"", DIRECT}:
-        return f"llama.cpp cannot use the channels of MLX. Leave out --channel{either}."
-    if concurrency > MAX_SLOTS:
-        return f"llama.cpp runs at most {MAX_SLOTS} sessions at once. Lower --concurrency."
+def beyond_engines(card: ModelCard, engines: Engines, concurrency: int, strategy: str, channel: str) -> str:
+    """Why one of the engines cannot run with this concurrency, strategy and channel. Empty if all can."""
+    either = " or --engine" if engines_of(card)[1:] else ""
+    for each in map(profile_of, offloading(engines)):
+        if strategy not in {"", "pipeline"}:
+            return f"{each.title} has no tensor groups, so it runs {card.model_id} only as a pipeline. Leave out --strategy{either}."
+        if channel not in {"", DIRECT}:
+            return f"{each.title} cannot use the channels of MLX. Leave out --channel{either}."
+        if concurrency > each.max_slots:
+            return f"{each.title} runs at most {each.max_slots} sessions at once. Lower --concurrency."
     return ""
 
 
 def without_engines(topology: Topology, card: ModelCard, engines: Engines, nodes: Sequence[NodeCard]) -> str:
-    engine = DEFAULT_ENGINE if engines == DEFAULT_ALONE else LLAMA_ENGINE
-    lacking = lacking_llama(nodes, engines)
+    engine, lacking = next(iter(offloading(engines)), DEFAULT_ENGINE), lacking_extra(nodes, engines)
     others = [node.node_id for node in nodes if node.node_id not in lacking]
     sentences: list[str] = []
     if lacking:
-        needs = "--engine llama" if engines_of(card) == BOTH else card.model_id
+        needs = f"--engine {engine}" if engines_of(card)[1:] else card.model_id
         sentences.append(
-            f"{needs} needs llama.cpp, which {names(topology, lacking)} {verb(lacking, 'lacks', 'lack')}. "
+            f"{needs} needs {engine_title(engine)}, which {names(topology, lacking)} {verb(lacking, 'lacks', 'lack')}. "
             f"Run `meshinfer engine install` there."
         )
     if others:
@@ -167,8 +163,8 @@ def disk_would_help(card: ModelCard) -> str:
     return f"It would run with --experts-on-disk: `meshinfer plan {card.model_id} --experts-on-disk` says how fast."
 
 
-def disk_needs_llama(topology: Topology, lacking: Sequence[NodeId]) -> str:
-    """Advice for a model that fits with experts on disk once the `lacking` nodes install llama.cpp."""
+def disk_needs_engine(topology: Topology, lacking: Sequence[NodeId]) -> str:
+    """Advice for a model that fits with experts on disk once the `lacking` nodes install an offloading engine."""
     return (
         f"It would run slowly with --experts-on-disk, after `meshinfer engine install` on {names(topology, lacking)}."
     )
@@ -181,12 +177,12 @@ def runs_whole(card: ModelCard, why: str) -> str:
 
 def unusable_devices(topology: Topology, node: NodeCard, seat: Seat, needs: OffloadNeeds) -> str:
     """Explain that a seat's device is missing or cannot address enough memory. Empty if all are usable."""
-    known = [each.device_id for each in llama_devices(node)]
+    known = [each.device_id for each in known_devices(node, needs.engine)]
     for device, held in needs.by_device(seat.start, seat.end, seat.offload, node):
         who = names(topology, [node.node_id])
         if device.device_id not in known:
             return f"{who} has no device {device.device_id}. Its devices are {', '.join(known)}."
-        if node.avoids(needs.card.digest, device.device_id):
+        if device.avoids(needs.card.digest):
             return compute_wrongly(topology, needs.card, [node])
         if not device.is_cpu and device.shares_ram and held.total > device.memory_bytes:
             return (

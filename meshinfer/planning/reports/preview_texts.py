@@ -129,7 +129,7 @@ def no_groups(topology: Topology, card: ModelCard, constraints: Constraints, nod
             f"No {strategy} placement of {card.model_id} is possible: its layers can be divided among {group_sizes(card)} nodes{rest}, but "
             f"{who}. Leave out {asked}."
         )
-    kinds = Counter(topology.by_id[node_id].is_cpu for node_id in able)
+    kinds = Counter(topology.by_id[node_id].main_device.is_cpu for node_id in able)
     if max(kinds.values()) < least:
         return cannot_add_up(topology, [topology.by_id[node_id] for node_id in able])
     cut = ", or the model cannot be cut at the required layers" if more or constraints.layers else ""

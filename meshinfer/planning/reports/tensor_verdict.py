@@ -8,7 +8,7 @@ from meshinfer.planning.plan import Preview
 from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports.plan_texts import takes
 from meshinfer.planning.reports.preview_texts import group_sizes, names
-from meshinfer.topology.placement import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 
 
 def tensor_verdict(query: PlanQuery, preview: Preview) -> str:
@@ -25,7 +25,7 @@ def tensor_verdict(query: PlanQuery, preview: Preview) -> str:
     least = min(card.tensor_degrees)
     if len(able) < least:
         return f"not possible here; this model needs {group_sizes(card)} laptops with MLX for it"
-    if max(sum(each.is_cpu == kind for each in able) for kind in (True, False)) < least:
+    if max(sum(each.main_device.is_cpu == kind for each in able) for kind in (True, False)) < least:
         return "not possible here, because laptops with a GPU and without one cannot share a layer"
     if asked.strategy == "pipeline" or asked.layers or asked.engine not in {"", DEFAULT_ENGINE}:
         return "this model allows it, but your options rule it out"

@@ -64,7 +64,7 @@ def _can_form_group(problem: Problem, members: Sequence[int]) -> bool:
 
 def same_floats(nodes: Sequence[NodeCard]) -> bool:
     """Whether the activations of these nodes have the same type: an all-reduce cannot mix them."""
-    return len({node.is_cpu for node in nodes}) == 1
+    return len({node.main_device.is_cpu for node in nodes}) == 1
 
 
 def _round_trip(problem: Problem, one: int, other: int) -> float:

@@ -24,13 +24,13 @@ from meshinfer.planning.costs.stage_speeds import cached_expert_runs, offload_st
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.devices.disk_experts import as_if_resident, lacking_memory, with_experts_on_disk
 from meshinfer.planning.devices.engines import (
-    BOTH,
-    DEFAULT_ALONE,
     Engines,
     engines_of,
+    extra_of,
     is_faulty,
-    lacking_llama,
+    lacking_extra,
     offers,
+    offloading,
 )
 from meshinfer.planning.devices.expert_cache import cache_settings, cache_sizes, with_cache_sizes, with_expert_caches
 from meshinfer.planning.files.disk_limits import lacking_space
@@ -47,9 +47,10 @@ from meshinfer.planning.search.stage_hosts import StageHost
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES, engine_title
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.kv_format import KvFormat
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Offload, Placement
+from meshinfer.topology.placement import DIRECT, Offload, Placement
 
 
 def validate_placement(
@@ -170,7 +171,7 @@ def unable_nodes(topology: Topology, card: ModelCard, engines: Engines, nodes: S
         refusals.append(preview_texts.refusal(constraint, why, [node.node_id for node in unfit], missing_extra=extra))
 
     if unfit := [node for node in nodes if node.node_id not in offering]:
-        extra = LLAMA_ENGINE if lacking_llama(unfit, engines) else ""
+        extra = extra_of(engines) if lacking_extra(unfit, engines) else ""
         refuse("engine", engine_texts.without_engines(topology, card, engines, unfit), unfit, extra)
     if unfit := [node for node in nodes if node.node_id in offering and not card.runs_with(node.extras)]:
         refuse("build", preview_texts.without_extra(topology, card, unfit), unfit, card.extra)
@@ -188,7 +189,7 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
     refused = partial(preview_texts.refusal, "engine")
     for engine in placement.engines:
         nodes = [topology.by_id[seat.node_id] for seat in placement.seats if placement.engine_of(seat) == engine]
-        if engine not in BOTH:
+        if engine not in PROFILES:
             return preview_texts.refusal("build", preview_texts.without_engine(topology, engine, nodes))
         if engine not in engines_of(card):
             return refused(engine_texts.no_engine(card, engine, do="Use a placement from a new preview."))
@@ -198,25 +199,20 @@ def _engine_refusal(placement: Placement, topology: Topology, card: ModelCard, c
         return refused(f"The placement forces the engine {placement.forced_engine}, but a seat has another.")
     if any(seat.offload.expert_slots for seat in placement.seats) and (why := _why_no_slots(placement, card)):
         return refused(why)
-    if placement.engines == DEFAULT_ALONE:
-        return None
-    if why := engine_texts.beyond_llama(card, placement.concurrency, strategy_of(placement.stages), placement.channel):
+    asked = placement.concurrency, strategy_of(placement.stages), placement.channel
+    if why := engine_texts.beyond_engines(card, placement.engines, *asked):
         return refused(why)
-    needs = OffloadNeeds(
-        without_mtp(with_vision(card, wanted=False)),
-        placement.context_tokens,
-        placement.concurrency,
-        chunk_tokens,
-        placement.kv_format,
-    )
-    seats = (seat for seat in placement.seats if placement.engine_of(seat) == LLAMA_ENGINE)
-    reasons = (engine_texts.unusable_devices(topology, topology.by_id[seat.node_id], seat, needs) for seat in seats)
+    plain = without_mtp(with_vision(card, wanted=False))
+    pool = placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format
+    needs = {each: OffloadNeeds(each, plain, *pool) for each in offloading(placement.engines)}
+    seats = ((seat, own) for seat in placement.seats if (own := needs.get(placement.engine_of(seat))))
+    reasons = (engine_texts.unusable_devices(topology, topology.by_id[it.node_id], it, own) for it, own in seats)
     return next((refused(why) for why in reasons if why), None)
 
 
 def _why_no_slots(placement: Placement, card: ModelCard) -> str:
     if not reads_experts_from_disk(card):
-        return f"MLX cannot read the experts of {card.model_id} from the disk."
+        return f"{engine_title(DEFAULT_ENGINE)} cannot read the experts of {card.model_id} from the disk."
     least = max(layer.experts_per_token for layer in card.layers)
     is_too_few = any(0 < seat.offload.expert_slots < least for seat in placement.seats)
     return f"A token of {card.model_id} needs {least} expert slots." if is_too_few else ""
@@ -265,7 +261,7 @@ def predict_placement(
     for stage in placement.stages:
         seats = [placement.seats[index] for index in stage]
         nodes = [topology.by_id[seat.node_id] for seat in seats]
-        if placement.engine_of(seats[0]) == LLAMA_ENGINE:
+        if placement.profile_of(seats[0]).offloads:
             stages.append(offload_stage(nodes[0], card, placement, seats[0]))
             continue
         ranks = [seat.node_id for seat in seats]
@@ -286,7 +282,7 @@ def predict_placement(
                 inner_assumed=assumed,
                 sum_seconds=sum_seconds(nodes, placement.channel),
                 in_ring=placement.channel != DIRECT,
-                work=work(max(node.arithmetic for node in nodes), kv_format),
+                work=work(max(node.main_device.arithmetic for node in nodes), kv_format),
                 runs=cached_expert_runs(nodes[0], card, seats[0]),
             )
         )

@@ -89,7 +89,7 @@ def move_seconds(old: Placement, new: Placement, topology: Topology, card: Model
     """Time for `new` to fetch and load the changed layers, and to take over a KV cache of `tokens` from `old`."""
     changed = ((seat, topology.by_id[seat.node_id]) for seat in new.seats if seat not in old.seats)
     loads = (
-        card.weight_bytes(seat.start, seat.end, node.arithmetic)
+        card.weight_bytes(seat.start, seat.end, node.main_device.arithmetic)
         / seat.ranks
         / (node.disk_bytes_per_second or UNMEASURED_DISK)
         for seat, node in changed

@@ -38,8 +38,8 @@ from meshinfer.planning.search.objective import ObjectiveTerms, picoseconds
 from meshinfer.planning.workload import Workload
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.arithmetic import Arithmetic
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.kv_format import KvFormat
-from meshinfer.topology.placement import DEFAULT_ENGINE
 from meshinfer.topology.speed import LinkSpeed, NodeSpeed
 
 REQUESTS_PER_MOVE = 100

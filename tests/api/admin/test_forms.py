@@ -31,7 +31,7 @@ def on_windows(directory: Path) -> FakeBackend:
 
 def as_windows(backend: FakeBackend) -> FakeBackend:
     like = windows_laptop()
-    fields = ("computes_float32", "keeps_weights", "speeds", "engines", "extras", "devices")
+    fields = ("engines", "extras", "devices")
     for node in backend.topology().nodes:
         backend.set_card(node.node_id, **{name: getattr(like, name) for name in fields})
     return backend

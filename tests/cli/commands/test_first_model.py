@@ -7,7 +7,7 @@ import pytest
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
 from meshinfer.cli.agents.up_output import FirstModel
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.models.forms import suggested_model
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.graph import Topology
@@ -16,7 +16,7 @@ from meshinfer.topology.graph import Topology
 def laptop(name: str, gib: float, cpu_cores: int = 0) -> NodeCard:
     """Without `cpu_cores`, it has a GPU."""
     card = replace(node_card(name, 1), memory_usable_bytes=int(gib * GIB), models=())
-    return replace(card, computes_float32=bool(cpu_cores), cpu_cores=cpu_cores or 8)
+    return card_with(card, computes_float32=bool(cpu_cores), cpu_cores=cpu_cores or 8)
 
 
 @pytest.mark.parametrize(

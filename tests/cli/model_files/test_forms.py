@@ -199,7 +199,7 @@ def test_if_both_forms_are_gated_the_error_names_the_chosen_one(machine: Machine
 
 
 def test_without_an_agent_a_cpu_is_slow_only_under_windows(tmp_path: Path):
-    assert forms.own_card(tmp_path).arithmetic.converts_weights == (is_windows() and not cuda_build())
+    assert forms.own_card(tmp_path).main_device.arithmetic.converts_weights == (is_windows() and not cuda_build())
 
 
 def test_the_base_of_an_adapter_is_a_form_that_mlx_runs():

@@ -16,7 +16,8 @@ from meshinfer.engine.llama.loading.cuts import legal_cuts
 from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
-from meshinfer.planning.capacity.offload_memory import ROLLING_BACK, OffloadNeeds
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
+from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
 from tests import slow_except
@@ -104,7 +105,7 @@ def test_alternating_sessions_share_a_graph(recipe: str, cuts: tuple[int, ...], 
 
 @pytest.mark.usefixtures("as_on_gpus")
 @pytest.mark.parametrize("is_split", [False, True])
-@pytest.mark.parametrize("recipe", slow_except(sorted(ROLLING_BACK), ["qwen35"]))
+@pytest.mark.parametrize("recipe", slow_except(sorted(profile_of(LLAMA_ENGINE).rolling_back), ["qwen35"]))
 def test_drafts_of_a_hybrid_model_share_a_graph(
     recipe: str, is_split: bool, tmp_path: Path, built: Counter[int], monkeypatch: pytest.MonkeyPatch
 ):
@@ -130,7 +131,7 @@ def test_an_mtp_head_drafts_the_same_text_through_a_failover(tmp_path: Path, mon
 
 
 @pytest.mark.usefixtures("as_on_gpus")
-@pytest.mark.parametrize("recipe", slow_except(sorted(ROLLING_BACK), ["qwen35"]))
+@pytest.mark.parametrize("recipe", slow_except(sorted(profile_of(LLAMA_ENGINE).rolling_back), ["qwen35"]))
 def test_kept_states_give_the_logits_and_blocks_of_plain_steps(recipe: str, tmp_path: Path):
     """Short and long drafts follow each other. In the end, a batch of new sessions runs before a verdict."""
     model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path), RECIPES[recipe].layers)
@@ -162,7 +163,9 @@ def test_kept_states_take_the_memory_that_is_planned(tmp_path: Path):
     card, _ = model.subject.make().describe(tmp_path, ModelId("tiny/model"))
     on_gpu = Offload((DeviceLayers("CUDA0", model.layers),))
     planned = [
-        OffloadNeeds(card, 128, 4, 8, "f32", 4, tokens).by_device(0, model.layers, on_gpu, node_card("a"))[-1][1].total
+        OffloadNeeds("llama", card, 128, 4, 8, "f32", 4, tokens)
+        .by_device(0, model.layers, on_gpu, node_card("a"))[-1][1]
+        .total
         for tokens in (0, 3)
     ]
     taken = [each.stages[0].read_memory().active for each in (Pipeline(model, ()), with_rollback_states(model, ()))]

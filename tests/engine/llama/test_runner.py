@@ -13,7 +13,8 @@ import trio
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.seats.runner_process import RunnerProcess, crash_report
 from meshinfer.system.host import is_linux
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.runner_control import Loaded, LoadSeat, PrepareEngine, RunnerFailed, RunnerMessage
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.pipeline.resume_kit import INSTANCE

@@ -145,7 +145,7 @@ def test_recurrent_states_roll_back_without_a_copy(
 @quick_for("state")
 def test_a_stage_takes_the_memory_that_is_planned(model: Model):
     card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
-    needs = OffloadNeeds(card, 4096, 4, 8, "f32", snapshots=4)
+    needs = OffloadNeeds("llama", card, 4096, 4, 8, "f32", snapshots=4)
     for stage, (start, end) in zip(Pipeline(model, (2,), context=4096).stages, [(0, 2), (2, 6)], strict=True):
         most = stage.read_memory().active + (stage.sessions.bytes_beside_pool or 0) + stage.sessions.snapshot_bytes
         assert most == pytest.approx(needs.on_cpu(start, end, NO_OFFLOAD).total, abs=4 * MIB)
@@ -184,7 +184,7 @@ def test_smaller_kv_formats_take_less_memory_and_give_the_same_first_token(model
 def test_a_model_that_does_not_suit_8_bits_is_served(recipe: str, keys: dict[str, int], used: str, tmp_path: Path):
     model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path, layers=6, keys=keys))
     card, _ = model.subject.make().describe(model.directory, ModelId("tiny/model"))
-    assert OffloadNeeds(card, 128, 4, 8, "q8").kv_format == used
+    assert OffloadNeeds("llama", card, 128, 4, 8, "q8").kv_format == used
     pipeline = Pipeline(model, (2,))
     pipeline.rebind(kv_cache="q8")
     assert pipeline.run(wanted(1, PROMPT, 1, GREEDY)) == [model.greedy(PROMPT, 1)]
@@ -195,7 +195,7 @@ def test_a_second_copy_of_a_tied_embedding_is_planned(recipe: str, start: int, t
     """CPUs repack a head in Q4_0. Gemma 2 has no head of its own, so its last stage loads the embedding too."""
     write_gguf_model(recipe, tmp_path, layers=4, tied=True, weight_type="Q4_0")
     card, _ = llama_subject(recipe).make().describe(tmp_path, ModelId("tiny/model"))
-    needs, embedding = OffloadNeeds(card, 128, 4, 8, "f16"), card.embedding.resident(ARITHMETIC)
+    needs, embedding = OffloadNeeds("llama", card, 128, 4, 8, "f16"), card.embedding.resident(ARITHMETIC)
     with closing(load_range(tmp_path, start, 4)) as layers:
         assert needs.on_cpu(start, 4, NO_OFFLOAD).weights == layers.weight_bytes + embedding
     assert needs.in_ram_anyway(start, 4).weights == embedding

@@ -13,7 +13,7 @@ from meshinfer.planning.capacity.fallbacks import (
     search_with_fallbacks,
     with_last_resorts,
 )
-from meshinfer.planning.devices.engines import BOTH, DEFAULT_ALONE
+from meshinfer.planning.devices.engines import DEFAULT_ALONE
 from meshinfer.planning.model_card import MtpCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.planner import plan_for, validate_placement
@@ -21,7 +21,7 @@ from meshinfer.planning.query import PlanQuery
 from meshinfer.planning.reports.preview_texts import refused
 from meshinfer.planning.workload import Constraints, Workload
 from tests.planning.planning_cases import mesh
-from tests.tools.machine_cards import gguf_model, macbook
+from tests.tools.machine_cards import BOTH, gguf_model, macbook
 
 PLAIN = model_card((20 * MIB,) * 2, kv_elements_per_token=1024)
 RECURRENT = replace(PLAIN.layers[0], kv_elements_per_token=0, state_elements=MIB // 2, recurrence="delta")

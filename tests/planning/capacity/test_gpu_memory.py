@@ -13,7 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-import msgspec
 import psutil
 import pytest
 
@@ -41,7 +40,6 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.graph import Topology
-from meshinfer.wire.codec import decode, encode
 from tests.tools.machine_cards import with_llama
 
 # --- a Mac ------------------------------------------------------------------------------------------
@@ -227,7 +225,7 @@ def macs_for(card: ModelCard, count: int, offered_bytes: int) -> list[NodeCard]:
         "extras": ("vlm",),
     }
     nodes = [node_card(f"mac{number}", offered_bytes, **common) for number in range(count)]
-    metal = EngineDevice("MTL0", "Apple M3", "Metal", offered_bytes * 10 // 9, shares_ram=True)
+    metal = EngineDevice("MTL0", "Apple M3", "Metal", offered_bytes * 10 // 9, shares_ram=True, engine="llama")
     return [with_llama(node, metal) for node in nodes] if card.on_engine("llama") else nodes
 
 
@@ -340,12 +338,6 @@ def test_a_gpu_before_ampere_reserves_attention_scores_and_limits_its_chunks(
     held: Any = SimpleNamespace(placement=found.placement, card=card, key=SimpleNamespace(seat_index=0))
     assert (steps := _in_flight(this_node, held)) is not None
     assert steps.fuses_attention == is_fused, "the scheduler limits tokens × position by this"
-
-
-def test_a_card_without_a_compute_capability_decodes() -> None:
-    earlier = msgspec.to_builtins(node := node_card("pc", GIB))
-    del earlier["compute_capability"]
-    assert decode(NodeCard, encode(earlier)) == node
 
 
 def test_sampling_on_a_gpu_counts_where_it_exceeds_a_prefill_chunk() -> None:

@@ -21,7 +21,7 @@ ELEMENTS = 8 * 1024 * 8192
 
 def cpu(name="cpu", free_bytes=GIB, **changed):
     usual = {"computes_float32": True, "keeps_weights": True}
-    return replace(node_card(name, free_bytes), **usual | changed)
+    return node_card(name, free_bytes, **usual | changed)
 
 
 def preview(kv_cache, *nodes, card=MODEL):
@@ -58,7 +58,7 @@ def test_a_decoded_layer_is_counted_where_attention_cannot_read_8_bits():
 def test_the_searches_count_as_a_lease_does(kv_format):
     card = replace(MODEL, layers=(replace(MODEL.layers[0], kv_elements_per_token=20, kv_tokens_limit=7),) * 8)
     found = preview(kv_format, cpu(), card=card).plans[0]
-    terms = 8192, 1, cpu().arithmetic, PREFILL_CHUNK_TOKENS, 1, found.placement.snapshots
+    terms = 8192, 1, cpu().main_device.arithmetic, PREFILL_CHUNK_TOKENS, 1, found.placement.snapshots
     need = RangeNeeds.of(with_kv_format(card, kv_format), *terms).need(0, 8)
     assert need + cpu().runner_overhead_bytes == found.memory[0].need_bytes
 

@@ -15,8 +15,7 @@ from meshinfer.planning.model_card import with_kv_format
 from meshinfer.planning.planner import plan
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.card import KindSpeed
-from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
+from meshinfer.topology.speed import KindSpeed, NodeSpeed, RecurrenceSpeed
 from meshinfer.wire.speed_probe import MeasuredKind, SpeedReport
 from tests.planning.planning_cases import mesh
 

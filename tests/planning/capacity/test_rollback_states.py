@@ -19,7 +19,7 @@ from tests.tools.machine_cards import gaming_pc, windows_laptop
 
 HYBRID = catalogue_card("unsloth/Qwen3.5-4B-GGUF__Q4_K_M")
 PC = gaming_pc()
-GPU = PC.devices[1].pool
+GPU = PC.devices_of("llama")[1].pool
 
 
 def placed(node: NodeCard) -> Placement:

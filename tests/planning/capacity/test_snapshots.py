@@ -67,7 +67,9 @@ def test_a_split_leaves_room_for_snapshots_on_every_node(card: ModelCard):
     found = best(card, free, free)
     assert found.placement.snapshots >= USUAL_SNAPSHOTS
     node = node_card("node0", free)
-    needs = RangeNeeds.of(card, 8192, 4, node.arithmetic, PREFILL_CHUNK_TOKENS, snapshots=found.placement.snapshots)
+    needs = RangeNeeds.of(
+        card, 8192, 4, node.main_device.arithmetic, PREFILL_CHUNK_TOKENS, snapshots=found.placement.snapshots
+    )
     for index, seat in enumerate(found.placement.seats):
         memory = seat_memory(card, found.placement, index, node, PREFILL_CHUNK_TOKENS)
         assert needs.need(seat.start, seat.end) + memory.overhead_bytes == memory.need_bytes <= free

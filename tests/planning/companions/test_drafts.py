@@ -46,7 +46,7 @@ def test_first_stage_is_counted_with_the_draft_model():
             seat_memory(each, with_it.placement, index, node, PREFILL_CHUNK_TOKENS).need_bytes for each in (card, LARGE)
         ]
         assert needs[0] - needs[1] == (0 if index else own)
-        counted = RangeNeeds.of(card, 256, 1, node.arithmetic, PREFILL_CHUNK_TOKENS)
+        counted = RangeNeeds.of(card, 256, 1, node.main_device.arithmetic, PREFILL_CHUNK_TOKENS)
         assert counted.need(seat.start, seat.end) == needs[0]
 
 

@@ -52,7 +52,7 @@ def test_the_last_stage_is_counted_with_the_head_and_the_embedding(card: ModelCa
         is_last = seat.end == card.layer_count
         assert memory.weight_bytes - plain.weight_bytes == is_last * (24 if index else 20) * MIB
         assert (memory.cache_bytes > plain.cache_bytes) == is_last
-        counted = RangeNeeds.of(card, 256, 1, node.arithmetic, PREFILL_CHUNK_TOKENS)
+        counted = RangeNeeds.of(card, 256, 1, node.main_device.arithmetic, PREFILL_CHUNK_TOKENS)
         assert counted.need(seat.start, seat.end) == memory.need_bytes
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.base.units import MIB
-from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.extras.simulator.cards import card_with, model_card, node_card
 from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS, RangeNeeds, seat_memory
 from meshinfer.planning.failover.repair import repairs
 from meshinfer.planning.model_card import EngineCard, ModelCard, TensorBytes, VisionCard
@@ -25,7 +25,7 @@ IMAGES = replace(TEXT, images=True)
 
 
 def node(number: int, free_mib: int, **changes: object) -> NodeCard:
-    return replace(node_card(f"node{number}", free_mib * MIB, extras=("vlm",)), **changes)
+    return card_with(node_card(f"node{number}", free_mib * MIB, extras=("vlm",)), **changes)
 
 
 def linked(*cards: NodeCard) -> Topology:
@@ -58,7 +58,7 @@ def test_the_first_stage_is_counted_with_the_encoder(free_mib: tuple[int, ...]):
         own = nodes.by_id[seat.node_id]
         plain = seat_memory(PLAIN, placement, index, own, PREFILL_CHUNK_TOKENS)
         assert memory.need_bytes - plain.need_bytes == (0 if index else 40 * MIB)
-        counted = RangeNeeds.of(MODEL, 256, 1, own.arithmetic, PREFILL_CHUNK_TOKENS)
+        counted = RangeNeeds.of(MODEL, 256, 1, own.main_device.arithmetic, PREFILL_CHUNK_TOKENS)
         assert counted.need(seat.start, seat.end) == memory.need_bytes
 
 

@@ -13,13 +13,12 @@ import pytest
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import InstanceId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.extras.simulator.cards import card_with, model_card, node_card
 from meshinfer.placement.leasing import refusal_error
 from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.capacity.pool_sizes import longest_context
 from meshinfer.planning.costs.chunks import chunk_cost
 from meshinfer.planning.costs.measured import UNMEASURED_WITHOUT_KERNELS
-from meshinfer.planning.devices.engines import BOTH, LLAMA_ALONE
 from meshinfer.planning.devices.offloads import Offloads
 from meshinfer.planning.failover.losses import PlacedModel, losses
 from meshinfer.planning.failover.repair import repairs
@@ -32,11 +31,23 @@ from meshinfer.planning.reports.engine_texts import runs_on
 from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.rows import IMPOSSIBLE
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import BackupReport, ModelFault, NodeCard
+from meshinfer.topology.card import BackupReport, NodeCard
 from meshinfer.topology.devices import EngineDevice, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
 from tests.planning.planning_cases import mesh
-from tests.tools.machine_cards import cpu, gaming_pc, gguf_model, gpu, macbook, old_laptop, speeds, with_llama
+from tests.tools.machine_cards import (
+    BOTH,
+    LLAMA_ALONE,
+    cpu,
+    gaming_pc,
+    gguf_model,
+    gpu,
+    macbook,
+    old_laptop,
+    speeds,
+    with_fault,
+    with_llama,
+)
 
 SMALL, MEDIUM, LARGE = gguf_model(32, 4096, 14_336), gguf_model(64, 5120, 27_648), gguf_model(80, 8192, 28_672)
 """4.2, 17 and 37 GiB."""
@@ -69,12 +80,15 @@ def refusal(card: ModelCard, *nodes: NodeCard, **constraints: Any) -> str:
 
 
 def without_extra(node: NodeCard) -> NodeCard:
-    return replace(node, engines=("mlx",), extras=(), devices=(), pools=())
+    return replace(node, engines=("mlx",), extras=(), pools=()).with_devices("llama", ())
 
 
 def with_metal(factor: float) -> NodeCard:
     """The MacBook, if llama.cpp is this many times as fast as MLX."""
-    return replace(MAC, devices=(MAC.devices[0], replace(MAC.devices[1], speeds=speeds(90 * factor, 3000 * factor))))
+    return MAC.with_devices(
+        "llama",
+        (MAC.devices_of("llama")[0], replace(MAC.devices_of("llama")[1], speeds=speeds(90 * factor, 3000 * factor))),
+    )
 
 
 def test_a_gaming_pc_fills_its_vram_first_and_keeps_attention_there():
@@ -84,22 +98,26 @@ def test_a_gaming_pc_fills_its_vram_first_and_keeps_attention_there():
 
 
 def test_several_gpus_are_used_from_the_fastest_on_and_only_if_needed():
-    two = with_llama(PC, PC.devices[0], gpu(0, 16 * GIB, speeds(150, 5000)), gpu(1, 12 * GIB, speeds(350, 12_000)))
+    two = with_llama(
+        PC, PC.devices_of("llama")[0], gpu(0, 16 * GIB, speeds(150, 5000)), gpu(1, 12 * GIB, speeds(350, 12_000))
+    )
     assert best(SMALL, two).placement.seats[0].offload == Offload((DeviceLayers("Vulkan1", 32),))
     slow, fast = best(MEDIUM, two).placement.seats[0].offload.gpus
     assert (slow.device_id, fast.device_id, slow.layers + fast.layers) == ("Vulkan0", "Vulkan1", 64)
 
 
 def test_a_gpu_that_is_slower_than_the_cpu_stays_unused():
-    integrated = EngineDevice("Vulkan0", "UHD", "Vulkan", 6 * GIB, shares_ram=True, speeds=speeds(3, 20))
-    assert seats(SMALL, with_llama(replace(LAPTOP, memory_usable_bytes=7 * GIB), *LAPTOP.devices, integrated)) == {
-        "laptop": "llama.cpp on CPU"
-    }
+    integrated = EngineDevice(
+        "Vulkan0", "UHD", "Vulkan", 6 * GIB, shares_ram=True, speeds=speeds(3, 20), engine="llama"
+    )
+    assert seats(
+        SMALL, with_llama(replace(LAPTOP, memory_usable_bytes=7 * GIB), *LAPTOP.devices_of("llama"), integrated)
+    ) == {"laptop": "llama.cpp on CPU"}
 
 
 def test_a_faulty_gpu_leaves_its_model_to_the_cpu_or_is_named_in_the_refusal():
     def faulty(card: ModelCard) -> NodeCard:
-        return replace(PC, model_faults=(ModelFault(card.digest, "Vulkan0"),))
+        return with_fault(PC, "Vulkan0", card.digest)
 
     assert "Radeon" not in seats(SMALL, faulty(SMALL))["pc"]
     on_gpu = best(SMALL, PC).placement
@@ -130,23 +148,27 @@ def test_mlx_stays_unless_measurements_of_both_engines_differ_clearly():
         ("llama",),
     ]
     mac = with_metal(1.4)
-    unmeasured = tuple(replace(each, speeds=()) for each in mac.devices)
-    for node in (replace(mac, speeds=()), replace(mac, devices=unmeasured)):
+    unmeasured = tuple(replace(each, speeds=()) for each in mac.devices_of("llama"))
+    for node in (card_with(mac, speeds=()), mac.with_devices("llama", unmeasured)):
         assert best(SMALL, node).placement.engines == ("mlx",)
 
 
-@pytest.mark.parametrize("speeds", [(), PC.speeds], ids=["nothing measured", "MLX measured"])
+@pytest.mark.parametrize("speeds", [(), PC.main_device.speeds], ids=["nothing measured", "MLX measured"])
 @pytest.mark.parametrize(("is_integrated", "engine"), [(False, "llama"), (True, "mlx")])
 def test_a_discrete_gpu_beside_mlx_on_the_cpu_is_used_before_it_is_measured(speeds, is_integrated: bool, engine: str):
-    devices = tuple(replace(each, speeds=(), shares_ram=each.shares_ram or is_integrated) for each in PC.devices)
-    assert best(SMALL, replace(PC, speeds=speeds, devices=devices)).placement.engines == (engine,)
+    devices = tuple(
+        replace(each, speeds=(), shares_ram=each.shares_ram or is_integrated) for each in PC.devices_of("llama")
+    )
+    assert best(SMALL, card_with(PC, speeds=speeds).with_devices("llama", devices)).placement.engines == (engine,)
 
 
 @pytest.mark.parametrize("is_mlx_measured", [False, True])
 def test_a_cpu_without_the_kernels_gets_llama_cpp_before_it_is_measured(is_mlx_measured: bool):
-    cpu = tuple(replace(each, speeds=()) for each in PC.devices if each.is_cpu)
-    slow = tuple(replace(each, speed=UNMEASURED_WITHOUT_KERNELS) for each in PC.speeds if is_mlx_measured)
-    node = replace(PC, platform="Windows x86_64", keeps_weights=False, speeds=slow, devices=cpu, pools=())
+    cpu = tuple(replace(each, speeds=()) for each in PC.devices_of("llama") if each.is_cpu)
+    slow = tuple(replace(each, speed=UNMEASURED_WITHOUT_KERNELS) for each in PC.main_device.speeds if is_mlx_measured)
+    node = card_with(PC, platform="Windows x86_64", keeps_weights=False, speeds=slow, pools=()).with_devices(
+        "llama", cpu
+    )
     assert best(SMALL, node).placement.engines == ("llama",)
 
 
@@ -206,11 +228,13 @@ def test_impossible_wishes_get_one_sentence_with_the_remedy():
 
 
 def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
-    cuda = EngineDevice("CUDA0", "RTX", "CUDA", 12 * GIB, shares_ram=False, speeds=speeds(350, 12_000))
+    cuda = EngineDevice("CUDA0", "RTX", "CUDA", 12 * GIB, shares_ram=False, speeds=speeds(350, 12_000), engine="llama")
     ram = replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM")
     main = node_card("main", 11 * GIB, platform="Linux", speeds=speeds(350, 12_000, "q4g32"))
     main = replace(with_llama(main, ram, cuda), pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
-    further = replace(main, node_id="second", name="second", main_node_id="main", devices=(cuda,), pools=())
+    further = replace(main, node_id="second", name="second", main_node_id="main", pools=()).with_devices(
+        "llama", (cuda,)
+    )
     assert best(SMALL, main).placement.engines == ("mlx",)
     assert [(each.name, each.free_bytes) for each in best(MEDIUM, main).memory[0].pools] == [
         ("RTX", 11 * GIB),
@@ -222,7 +246,7 @@ def test_nodes_with_mlx_on_cuda_count_their_gpu_once():
 
 def on_a_gpu(platform: str, name: str = "gpu") -> NodeCard:
     """24 GB, with equal speeds of dense layers in both engines."""
-    device = EngineDevice("GPU0", "RTX", "CUDA", 24 * GIB, shares_ram=False, speeds=speeds(900, 70_000))
+    device = EngineDevice("GPU0", "RTX", "CUDA", 24 * GIB, shares_ram=False, speeds=speeds(900, 70_000), engine="llama")
     more: dict[str, Any] = {"fails_over_to_disk": True, "disk_read_bytes_per_second": 3e9}
     node = node_card(name, 23 * GIB, platform=platform, speeds=speeds(900, 70_000, "q4g32"), **more)
     node = with_llama(node, replace(cpu(32 * GIB, speeds(40, 400)), pool="RAM"), device)
@@ -269,7 +293,7 @@ def test_experts_from_the_disk_cost_waits_uploads_and_conversions():
     mac, pc = on_a_gpu("Darwin"), on_a_gpu("Linux")
     with_kernels = replace(PC, disk_read_bytes_per_second=3e9)
     assert beyond_reading(with_kernels, "q4_k") == pytest.approx(0, abs=1e-4)
-    assert beyond_reading(replace(with_kernels, keeps_weights=False, speeds=()), "q4_k") > 0.01
+    assert beyond_reading(card_with(with_kernels, keeps_weights=False, speeds=()), "q4_k") > 0.01
     assert 48 * beyond_reading(mac, "q4g32") == pytest.approx(0.035 * 48 / 40, rel=0.1), "as published for 40 layers"
     assert beyond_reading(mac, "q4_k") > beyond_reading(mac, "q4g32") + 1e-3
     assert beyond_reading(pc, "q4_k") > beyond_reading(pc, "q4g32") + 1e-3 > beyond_reading(mac, "q4g32") + 2e-3
@@ -367,7 +391,9 @@ def random_machine(rng: Random, name: str) -> NodeCard:
         gpu(index, rng.choice((2, 4, 6)) * GIB, speeds(rng.uniform(20, 400), 5000)) for index in range(rng.randrange(3))
     ]
     if rng.random() < 0.3:
-        gpus.append(EngineDevice("Vulkan9", "", "Vulkan", ram // 2, shares_ram=True, speeds=speeds(memory, 900)))
+        gpus.append(
+            EngineDevice("Vulkan9", "", "Vulkan", ram // 2, shares_ram=True, speeds=speeds(memory, 900), engine="llama")
+        )
     return with_llama(node, cpu(ram, speeds(memory * rng.uniform(0.5, 2), 300)), *gpus) if rng.random() < 0.8 else node
 
 
@@ -384,7 +410,7 @@ def test_every_offload_that_is_said_to_fit_does():
         node, card = random_machine(rng, "ada"), random_model(rng)
         earlier = tuple(tuple(range(layer)) for layer in range(card.layer_count))
         card = replace(card, engines=(EngineCard("llama", placeholders=rng.choice(((), earlier))),))
-        needs = OffloadNeeds(card, 16_384, 2, 512, "f16")
+        needs = OffloadNeeds("llama", card, 16_384, 2, 512, "f16")
         offloads = Offloads(needs, node, allows_disk=True)
         start, end = sorted(rng.sample(range(card.layer_count + 1), 2))
         for offload in offloads.fitting(start, end):
@@ -420,7 +446,7 @@ def test_plans_are_valid_and_near_the_optimum(seeds: range):
         nodes = [random_machine(rng, name) for name in ("ada", "bea", "cam")]
         card, workload = replace(random_model(rng), mixes_engines=True), Workload(2048, 2)
         wish = Constraints(engine="llama", disk_experts="now")
-        topology = mesh(*(each for each in nodes if each.devices))
+        topology = mesh(*(each for each in nodes if each.devices_of("llama")))
         found = plan(topology, card, workload, wish)
         for each in found.plans:
             assert isinstance(validate_placement(each.placement, topology, card), Plan), seed

@@ -40,7 +40,7 @@ def test_the_cache_replaces_experts_on_the_gpu() -> None:
     emptied = with_cache_sizes(cached, [0])
     memory, without = (seat_memory(EXPERTS, each, 0, PC, 512) for each in (cached, emptied))
     assert not memory.shortfall_bytes
-    assert memory.needs[PC.devices[1].pool] - without.needs[PC.devices[1].pool] == SIZE
+    assert memory.needs[PC.devices_of("llama")[1].pool] - without.needs[PC.devices_of("llama")[1].pool] == SIZE
     assert cached.placement_id != emptied.placement_id
     assert "expert_cache_bytes" not in plain.to_json()["seats"][0]["offload"]
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from meshinfer.base.units import GIB
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.planning.capacity.memory import NodeCapacity, RangeNeeds, seat_memory
 from meshinfer.planning.failover.disk_repair import FITS_MEMORY, DiskOutcome
 from meshinfer.planning.failover.failovers import repair_from_disk
@@ -20,8 +20,9 @@ from meshinfer.planning.plan import Plan, Refusal
 from meshinfer.planning.planner import plan, validate_placement
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import HeldPart, NodeCard, RequestSizes
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.placement import LLAMA_ENGINE, Offload, Placement, Seat
+from meshinfer.topology.placement import Offload, Placement, Seat
 from meshinfer.wire.codec import decode, encode
 from tests.tools.households import HOUSEHOLDS
 
@@ -66,7 +67,7 @@ def test_8_bits_in_memory_go_first_unless_the_conversation_takes_minutes_to_comp
     nodes, card, split = household(QWEN)
 
     def with_room_for_8_bits(tokens: int) -> list[NodeCard]:
-        needs = RangeNeeds.of(with_kv_format(card, "q8"), tokens, 1, nodes[0].arithmetic, 512)
+        needs = RangeNeeds.of(with_kv_format(card, "q8"), tokens, 1, nodes[0].main_device.arithmetic, 512)
         need_bytes = NodeCapacity(needs, nodes[0].runner_overhead_bytes, 0).need(0, card.layer_count)
         return [replace(nodes[0], memory_usable_bytes=need_bytes), nodes[1]]
 
@@ -76,7 +77,7 @@ def test_8_bits_in_memory_go_first_unless_the_conversation_takes_minutes_to_comp
 
 def test_the_load_of_other_programs_does_not_cause_a_wait() -> None:
     nodes, card, split = household(QWEN)
-    nodes[0] = replace(nodes[0], computes_float32=True, keeps_weights=True, cpu_cores=128, load=1.0)
+    nodes[0] = card_with(nodes[0], computes_float32=True, keeps_weights=True, cpu_cores=128, load=1.0)
     found = without_n1(nodes, card, split, 1000).plan
     assert found
     assert found.prediction.tokens_per_second_alone < 1
@@ -128,7 +129,9 @@ def test_the_searches_count_slots_as_a_lease_does() -> None:
     (node, _), card, split = household(QWEN)
     seat = Seat(node.node_id, 0, 12, offload=Offload(disk_expert_layers=12, expert_slots=40))
     placement = replace(split, seats=(seat,), snapshots=0, chunk_tokens=0)
-    needs = RangeNeeds.of(with_kv_format(card, split.kv_format), 28_000, 4, node.arithmetic, 512, expert_slots=40)
+    needs = RangeNeeds.of(
+        with_kv_format(card, split.kv_format), 28_000, 4, node.main_device.arithmetic, 512, expert_slots=40
+    )
     assert seat_memory(card, placement, 0, node, 512).need_bytes == needs.need(0, 12) + node.runner_overhead_bytes
 
 

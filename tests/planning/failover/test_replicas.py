@@ -11,7 +11,8 @@ from meshinfer.base.units import GIB
 from meshinfer.extras.simulator.cards import MODEL_DIGEST, MODEL_ID, model_card, node_card
 from meshinfer.planning.failover.replicas import backup_node, replica_node, spare_layers
 from meshinfer.topology.card import BackupReport, NodeCard, SeatReport
-from meshinfer.topology.placement import DIRECT, LLAMA_ENGINE, Placement, Seat
+from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.placement import DIRECT, Placement, Seat
 
 A, B, C, D = (NodeId(name) for name in "abcd")
 INSTANCE = InstanceId("1" * 16)

@@ -57,7 +57,7 @@ def test_the_opening_of_a_channel_is_no_stall_for_a_while() -> None:
 
 
 def test_blocks_pass_between_a_cpu_and_a_gpu() -> None:
-    mixed = mesh(computes_float32=not mesh().nodes[0].is_cpu)
+    mixed = mesh(computes_float32=not mesh().nodes[0].main_device.is_cpu)
     for old, new in ((OLD, NEW), (NEW, OLD)):
         assert cache_move_seconds(old, new, mixed, MODEL, 8000) < prefill_seconds(new, mixed, MODEL, 0, 8000)
     assert uses_blocks(*mixed.nodes)

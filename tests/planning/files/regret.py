@@ -17,7 +17,7 @@ from random import Random
 from statistics import median
 
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.models.forms import chosen_form
 from meshinfer.planning.capacity.pool_sizes import CONTEXT_STEP, pool_sizes
@@ -49,7 +49,7 @@ def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
     ram_gb, gflops = min(cores, 10) * random.uniform(3.5, 7), cores * random.uniform(25, 60)
     processor = cpu(ram, speeds(ram_gb, gflops))
     discrete = speeds(rate := random.uniform(200, 800), rate * random.uniform(40, 100))
-    node = replace(
+    node = card_with(
         node_card(name, usable, uses_mtp=True),
         platform=system,
         addresses=(f"{name}:1",),
@@ -62,11 +62,16 @@ def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
     )
     if system == "Mac":
         metal, limit = speeds(rate := random.choice([60, 95, 200, 380]), 30 * rate), ram * 2 // 3
-        node = replace(node, platform="Darwin", memory_usable_bytes=min(usable, limit * 9 // 10), speeds=metal)
-        node = with_llama(node, processor, EngineDevice("MTL0", "", "Metal", limit, shares_ram=True, speeds=metal))
+        node = card_with(node, platform="Darwin", memory_usable_bytes=min(usable, limit * 9 // 10), speeds=metal)
+        node = with_llama(
+            node, processor, EngineDevice("MTL0", "", "Metal", limit, shares_ram=True, speeds=metal, engine="llama")
+        )
     elif device == "CUDA":
-        node = replace(node, memory_total_bytes=vram, memory_usable_bytes=vram * 9 // 10, speeds=discrete)
-        devices = replace(processor, pool=RAM_POOL), EngineDevice("CUDA0", "", "CUDA", vram, False, speeds=discrete)
+        node = card_with(node, memory_total_bytes=vram, memory_usable_bytes=vram * 9 // 10, speeds=discrete)
+        devices = (
+            replace(processor, pool=RAM_POOL),
+            EngineDevice("CUDA0", "", "CUDA", vram, False, speeds=discrete, engine="llama"),
+        )
         node = replace(with_llama(node, *devices), pools=(MemoryPool(RAM_POOL, ram, usable),), idle_ram_bytes=usable)
     else:
         has_kernels = system == "Linux"
@@ -74,9 +79,9 @@ def machine(name: str, kind: str, random: Random) -> tuple[NodeCard, NodeCard]:
         integrated = speeds(ram_gb * random.uniform(0.9, 1.4), gflops * random.uniform(2, 6))
         gpus = {
             "GPU": [gpu(0, vram, discrete)],
-            "iGPU": [EngineDevice("Vulkan0", "", "Vulkan", ram * 3 // 4, True, speeds=integrated)],
+            "iGPU": [EngineDevice("Vulkan0", "", "Vulkan", ram * 3 // 4, True, speeds=integrated, engine="llama")],
         }
-        node = replace(node, computes_float32=True, keeps_weights=has_kernels, speeds=mlx)
+        node = card_with(node, computes_float32=True, keeps_weights=has_kernels, speeds=mlx)
         node = with_llama(node, processor, *gpus.get(device, ()))
     return node if system == "Windows" or device.endswith("GPU") else without_llama(node), node
 

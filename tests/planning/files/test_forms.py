@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import card_with
 from meshinfer.models.catalogue import CHOICES, FORMS
 from meshinfer.models.forms import chosen_form, listed_form
 from meshinfer.planning.files.form_choice import FormChoice, best_form
@@ -31,16 +32,19 @@ from tests.tools.machine_cards import (
 )
 
 MAC, WIN, PC = macbook(), windows_laptop(), gaming_pc()
-LINUX = replace(PC, name="linux", devices=PC.devices[:1], pools=())
-FAST_METAL = replace(MAC, devices=(MAC.devices[0], replace(MAC.devices[1], speeds=speeds(150, 5000))))
+LINUX = replace(PC, name="linux", pools=()).with_devices("llama", PC.devices_of("llama")[:1])
+FAST_METAL = MAC.with_devices(
+    "llama", (MAC.devices_of("llama")[0], replace(MAC.devices_of("llama")[1], speeds=speeds(150, 5000)))
+)
 LARGE_MAC = replace(without_llama(MAC), memory_total_bytes=32 * GIB, memory_usable_bytes=22 * GIB)
-CUDA_PC = replace(
+CUDA_PC = card_with(
     PC,
     platform="Linux",
     computes_float32=False,
     memory_usable_bytes=int(9.7 * GIB),
-    devices=(replace(PC.devices[0], pool=RAM_POOL), replace(PC.devices[1], pool=MAIN_POOL)),
     pools=(MemoryPool(RAM_POOL, 32 * GIB, 22 * GIB),),
+).with_devices(
+    "llama", (replace(PC.devices_of("llama")[0], pool=RAM_POOL), replace(PC.devices_of("llama")[1], pool=MAIN_POOL))
 )
 AIR = replace(without_llama(MAC), memory_usable_bytes=9 * GIB)
 BOTH_ENGINES, ONLY_LLAMA, MIXTURE = "qwen3-8b", "qwen3.5-9b", "qwen3.6-35b-a3b"
@@ -55,7 +59,7 @@ MESHES = {
     "a Mac": ([MAC], "mlx"),
     "a Mac without llama.cpp": ([without_llama(MAC)], "mlx"),
     "a Linux CPU": ([LINUX], "mlx"),
-    "a Linux CPU of which only llama.cpp is measured": ([replace(LINUX, speeds=())], "mlx"),
+    "a Linux CPU of which only llama.cpp is measured": ([card_with(LINUX, speeds=())], "mlx"),
     "a Windows CPU": ([WIN], "gguf"),
     "an AMD GPU": ([PC], "gguf"),
     "a Mac beside Windows": ([MAC, WIN], "mlx"),
@@ -76,8 +80,10 @@ def test_a_mac_gets_the_gguf_form_only_if_that_is_clearly_faster() -> None:
 
 
 def test_cuda_gets_the_gguf_form_of_affine_experts() -> None:
-    roomy = replace(CUDA_PC, memory_usable_bytes=23 * GIB, speeds=speeds(350, 12_000, "q4g64"))
-    roomy = replace(roomy, devices=(roomy.devices[0], replace(roomy.devices[1], memory_bytes=24 * GIB)))
+    roomy = card_with(CUDA_PC, memory_usable_bytes=23 * GIB, speeds=speeds(350, 12_000, "q4g64"))
+    roomy = roomy.with_devices(
+        "llama", (roomy.devices_of("llama")[0], replace(roomy.devices_of("llama")[1], memory_bytes=24 * GIB))
+    )
     forms = [choice(alias, roomy).form.name for alias in ("qwen3-30b-a3b", "gpt-oss-20b", BOTH_ENGINES)]
     assert forms == ["gguf", "mlx", "mlx"]
 
@@ -226,7 +232,7 @@ def test_a_node_is_not_called_needless_if_the_user_chose_or_a_node_is_lost() -> 
     assert waiting.explanation.startswith("second has no layers. ")
 
 
-@pytest.mark.parametrize("node", [unmeasured(WIN), replace(unmeasured(WIN), speeds=WIN.speeds)])
+@pytest.mark.parametrize("node", [unmeasured(WIN), card_with(unmeasured(WIN), speeds=WIN.main_device.speeds)])
 def test_windows_runs_a_gguf_form_on_llama_cpp_before_that_is_measured(node: NodeCard) -> None:
     assert placed(SMALL, node)[0].engines == ("llama",)
     assert placed(SMALL, node, unmeasured(without_llama(MAC)))[0].node_ids == ("macbook",)

@@ -19,7 +19,7 @@ from tests.planning.planning_cases import models, nodes, placement_of, workloads
 def capacities_of(cards, card, workload, chunk=512):
     return [
         NodeCapacity(
-            RangeNeeds.of(card, workload.context_tokens, workload.concurrency, node.arithmetic, chunk),
+            RangeNeeds.of(card, workload.context_tokens, workload.concurrency, node.main_device.arithmetic, chunk),
             node.runner_overhead_bytes,
             node.memory_free_bytes,
         )

@@ -6,7 +6,7 @@ import pytest
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
-from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.planning.costs.all_reduce import sum_seconds
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan, Refusal
@@ -45,7 +45,7 @@ def test_a_small_gain_counts_unless_slower_sums_would_undo_it(rate_of_bea: float
     speeds = (replace(STEADY, speed=replace(STEADY.speed, stream_bytes_per_second=rate_of_bea)),)
     cards = [rank_card(name, computes_float32=True, keeps_weights=True) for name in ("ada", "bea")]
     plans = plan(
-        mesh(cards[0], replace(cards[1], speeds=speeds), rtt_seconds=rtt_seconds), LARGE, Workload(1024, 1), ANYTHING
+        mesh(cards[0], card_with(cards[1], speeds=speeds), rtt_seconds=rtt_seconds), LARGE, Workload(1024, 1), ANYTHING
     ).plans
     seconds = {each.placement.strategy: each.prediction.objective_seconds for each in reversed(plans)}
     assert 0.85 < seconds["tensor"] / seconds["pipeline"] < 1
@@ -85,7 +85,7 @@ ADA, BEA = rank_card("ada"), rank_card("bea")
         ((ADA, BEA), replace(LARGE, tensor_degrees=()), "tensor", "cannot run in a tensor group"),
         ((ADA, BEA), replace(LARGE, tensor_degrees=(3,)), "tensor", "3 nodes, but only ada and bea can take part"),
         ((ADA, BEA), replace(LARGE, tensor_degrees=(2,)), "hybrid", "a hybrid needs at least one more"),
-        ((ADA, replace(BEA, computes_float32=True)), LARGE, "tensor", "different types of numbers"),
+        ((ADA, card_with(BEA, computes_float32=True)), LARGE, "tensor", "different types of numbers"),
         ((ADA, replace(BEA, memory_usable_bytes=MIB)), LARGE, "tensor", "on ada and bea: they lack memory"),
     ],
 )
@@ -144,7 +144,7 @@ def test_the_all_reduce_of_gpus_is_priced_by_the_slowest_measurement(measured: t
 @pytest.mark.parametrize(("graph_seconds", "quicker"), [(1e-4, DIRECT), (6e-4, RING)])
 def test_direct_sums_take_longer_where_python_is_slow(graph_seconds: float, quicker: str):
     speeds = (replace(STEADY, speed=replace(STEADY.speed, graph_seconds=graph_seconds)),)
-    nodes = mesh(*(replace(ring_card(name, cpu_cores=1), speeds=speeds) for name in ("ada", "bea")), rtt_seconds=2e-5)
+    nodes = mesh(*(card_with(ring_card(name, cpu_cores=1), speeds=speeds) for name in ("ada", "bea")), rtt_seconds=2e-5)
     assert plan(nodes, LARGE, SMALL, Constraints(strategy="tensor")).plans[0].placement.channel == quicker
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import MIB
-from meshinfer.extras.simulator.cards import model_card, node_card
+from meshinfer.extras.simulator.cards import card_with, model_card, node_card
 from meshinfer.planning.costs.cost import hop_seconds
 from meshinfer.planning.costs.measured import link_rates
 from meshinfer.planning.plan import Plan
@@ -25,10 +25,9 @@ from meshinfer.planning.search.placement_check import predict_placement
 from meshinfer.planning.search.placement_search import Pipeline, quickest, quickest_with_groups
 from meshinfer.planning.search.stage_hosts import StageHost
 from meshinfer.planning.workload import Constraints, Workload
-from meshinfer.topology.card import KindSpeed
 from meshinfer.topology.graph import Topology
 from meshinfer.topology.link import Link
-from meshinfer.topology.speed import NodeSpeed, is_plausible
+from meshinfer.topology.speed import KindSpeed, NodeSpeed, is_plausible
 from tests import examples, slow_except
 from tests.planning.planning_cases import models, topologies, workloads
 
@@ -180,7 +179,7 @@ def all_groups(problem: Problem) -> list[StageHost]:
     return [
         problem.group(members)
         for members in chain.from_iterable(sizes)
-        if len({problem.nodes[index].computes_float32 for index in members}) == 1
+        if len({problem.nodes[index].main_device.is_cpu for index in members}) == 1
     ]
 
 
@@ -296,16 +295,18 @@ def test_more_bandwidth_never_predicts_worse(topology, card, workload, factor, d
 @given(topologies(), models(), timed, st.data())
 def test_a_faster_machine_never_predicts_worse(topology, card, workload, data):
     node = data.draw(st.sampled_from(topology.nodes))
-    if not node.speeds:
+    if not node.main_device.speeds:
         return
-    speed = node.speeds[0].speed
+    speed = node.main_device.speeds[0].speed
     faster = replace(
         speed,
         stream_bytes_per_second=speed.stream_bytes_per_second * data.draw(st.floats(1, 10)),
         flops_per_second=speed.flops_per_second * data.draw(st.floats(1, 10)),
     )
-    assume(is_plausible("q4g64", faster, node.arithmetic, node.cpu_cores))  # the planner ignores other speeds
-    cards = [replace(n, speeds=(KindSpeed("q4g64", faster),)) if n is node else n for n in topology.nodes]
+    assume(
+        is_plausible("q4g64", faster, node.main_device.arithmetic, node.cpu_cores)
+    )  # the planner ignores other speeds
+    cards = [card_with(n, speeds=(KindSpeed("q4g64", faster),)) if n is node else n for n in topology.nodes]
     after = Topology.of(cards, topology.links)
     assert seconds(after, card, workload) <= seconds(topology, card, workload) * SLACK
 

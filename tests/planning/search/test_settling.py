@@ -8,6 +8,7 @@ from itertools import permutations
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import card_with
 from meshinfer.planning.capacity.room import AGENT_TOKENS, AMPLE_TOKENS, checked, room_tokens
 from meshinfer.planning.files.downloads import fetches
 from meshinfer.planning.model_card import ModelCard
@@ -29,7 +30,7 @@ FIRST = Settling(leaves_room=True)
 
 def laptop(name: str, gib: float, speed: float = 1.0) -> NodeCard:
     measured = speeds(90 * speed, 3000 * speed, "q4g32")
-    return replace(without_llama(macbook(name)), memory_usable_bytes=int(gib * GIB), speeds=measured)
+    return card_with(without_llama(macbook(name)), memory_usable_bytes=int(gib * GIB), speeds=measured)
 
 
 def query_on(*nodes: NodeCard, tokens: int = 16_384, model: ModelCard = MODEL) -> PlanQuery:

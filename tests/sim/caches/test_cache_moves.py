@@ -24,6 +24,7 @@ from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.speed import KindSpeed, NodeSpeed
 from meshinfer.wire.messages import Place
+from tests.tools.machine_cards import announce_main
 
 pytestmark = pytest.mark.ci
 
@@ -123,7 +124,9 @@ async def test_a_pool_that_grows_onto_other_nodes_takes_its_cache_along(model: M
 @BOTH
 async def test_a_faster_node_that_joins_takes_over_during_an_answer(model: ModelCard, autojump_clock) -> None:
     def measure(node: SimNode, step_seconds: float) -> None:
-        node.services.this_node.announce(speeds=(KindSpeed("q4g64", NodeSpeed(32 * MIB / step_seconds, 1e10, 0.0)),))
+        announce_main(
+            node.services.this_node, speeds=(KindSpeed("q4g64", NodeSpeed(32 * MIB / step_seconds, 1e10, 0.0)),)
+        )
 
     async with running(1, model) as mesh, trio.open_nursery() as nursery:
         slow, times = mesh.origin, []
@@ -219,7 +222,7 @@ async def test_a_session_waits_for_a_busy_source_to_list_its_blocks(
         await mesh.place((old, 0, 8))
         conversation = await mesh.ask(PROMPT, 5)
         exchange, speed = new.services.cache_sync.exchange, NodeSpeed(32 * MIB / step_seconds, 1e7 / step_seconds, 0.0)
-        new.services.this_node.announce(speeds=(KindSpeed("q4g64", speed),))
+        announce_main(new.services.this_node, speeds=(KindSpeed("q4g64", speed),))
         list_blocks = exchange.list_blocks
 
         async def slowly(node_id, request, timeout_seconds: float):

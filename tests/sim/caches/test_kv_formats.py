@@ -25,7 +25,7 @@ ONLY_IN_8_BITS = 2800
 def nodes_with_formats(monkeypatch: pytest.MonkeyPatch) -> None:
     def card(*arguments: Any, **options: Any) -> NodeCard:
         cpu = {"computes_float32": True, "keeps_weights": True}
-        return replace(node_card(*arguments, **options), **cpu)
+        return node_card(*arguments, **options | cpu)
 
     monkeypatch.setattr(cluster_module, "node_card", card)
 

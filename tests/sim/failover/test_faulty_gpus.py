@@ -70,7 +70,7 @@ class Household:
 
 
 def faults(node: SimNode) -> list[str]:
-    return [each.model_digest for each in node.services.this_node.own_card().model_faults]
+    return [each.model_digest for each in node.services.this_node.own_card().main_device.faults]
 
 
 def trust(home: Household, node: SimNode) -> None:
@@ -132,7 +132,7 @@ async def test_a_fault_costs_only_that_model_on_that_gpu(autojump_clock: MockClo
         await home.ask()
         assert node not in home.holders()
         assert faults(node) == [MODEL.digest]
-        assert FAULT in node.services.this_node.own_card().model_faults[0].what
+        assert FAULT in node.services.this_node.own_card().main_device.faults[0].what
         home.gpu(node).is_faulty = False
         for other in home.holders():
             home.cluster.kill(other)

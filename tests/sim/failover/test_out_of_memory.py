@@ -22,6 +22,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.planning.workload import Workload
 from meshinfer.wire.speed_probe import MemoryTrial, SpeedReport
 from tests.sim.whole_agents import simulate
+from tests.tools.machine_cards import announce_main
 
 MODEL = model_card((8 * MIB,) * 4, kv_elements_per_token=1024)
 """32 MiB of weights, and 8 KiB of KV cache per token."""
@@ -116,8 +117,8 @@ def test_a_memory_trial_sets_no_lasting_limit_on_a_gpu(
 
     async def scenario(cluster: Cluster) -> None:
         services = cluster.nodes[0].services
-        services.this_node.announce(computes_float32=not is_gpu)
-        await cluster.until(lambda: services.this_node.own_card().computes_float32 != is_gpu)
+        announce_main(services.this_node, computes_float32=not is_gpu)
+        await cluster.until(lambda: services.this_node.own_card().main_device.is_cpu != is_gpu)
         with trio.move_on_after(1):
             store = ModelStore(tmp_path)
             await node_probes.node_probe(services.this_node, services.seats, store, limit_memory=limits.append).run()

@@ -12,14 +12,15 @@ import trio
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB, MIB
-from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cards import card_with, model_card
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.extras.simulator.witness import SPEED
-from meshinfer.planning.capacity.offload_memory import GPU_CONTEXT_BYTES
+from meshinfer.machine.node_probes import publish_speeds
 from meshinfer.planning.capacity.room import AMPLE_TOKENS
 from meshinfer.planning.model_card import ModelCard, TensorBytes
 from meshinfer.planning.workload import Constraints, Workload
 from meshinfer.topology.card import NodeCard
+from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 from meshinfer.wire.messages import Place
 from tests.sim.caches.test_pool_growth import SMALL_POOL, answers, placement
 from tests.sim.whole_agents import simulate
@@ -31,7 +32,7 @@ ONLY_LLAMA = as_gguf(MODEL, ("llama",))
 
 def with_gpu(card: NodeCard) -> NodeCard:
     """Its GPU holds the model with a small pool, and its RAM one layer."""
-    return with_llama(card, cpu(GIB), gpu(0, (GPU_CONTEXT_BYTES + 38 * MIB) * 10 // 9))
+    return with_llama(card, cpu(GIB), gpu(0, (profile_of(LLAMA_ENGINE).gpu_context_bytes + 38 * MIB) * 10 // 9))
 
 
 def cluster_of(model: ModelCard, equip: Callable[[NodeCard], NodeCard], *others: ModelCard) -> Cluster:
@@ -109,13 +110,13 @@ def test_a_busy_model_moves_to_a_gpu_once_that_is_measured() -> None:
         (node,) = cluster.nodes
         assert await answers(cluster, node, 10, 3, Workload(256, 1))
         assert placement(node).engines == ("mlx",)
-        first, second = node.services.this_node.own_card().devices
-        node.services.this_node.announce(devices=(first, replace(second, speeds=speeds(300, 9000, "q4g64"))))
+        _, gpu = node.services.this_node.own_card().devices_of("llama")
+        publish_speeds(node.services.this_node, gpu, speeds(300, 9000, "q4g64"))
         while placement(node).engines == ("mlx",) and trio.current_time() < 120:
             assert await answers(cluster, node, 10, 240, Workload(256, 1))
         assert placement(node).seats[0].offload.gpu_layers == 4
 
-    simulate(cluster_of(model, lambda card: replace(with_gpu(card), speeds=slow)), scenario, 1)
+    simulate(cluster_of(model, lambda card: card_with(with_gpu(card), speeds=slow)), scenario, 1)
 
 
 def test_experts_go_to_the_disk_last_and_only_if_allowed() -> None:

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from meshinfer.base.units import MIB
-from meshinfer.extras.simulator.cards import model_card
+from meshinfer.extras.simulator.cards import card_with, model_card
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.engine import FakeSpeed
 from meshinfer.planning.capacity.reductions import in_use_seconds, reductions
@@ -34,7 +34,7 @@ WANTED = Workload(ONLY_IN_8_BITS + 16, 16)
 
 def laptops(model: Any = MODEL, load_seconds: float = 0.5) -> Cluster:
     def cpu(card: NodeCard) -> NodeCard:
-        return replace(card, computes_float32=True, keeps_weights=True)
+        return card_with(card, computes_float32=True, keeps_weights=True)
 
     speed, settings = FakeSpeed(load_seconds=load_seconds, step_seconds=0.2), {"standby": False}
     return Cluster(

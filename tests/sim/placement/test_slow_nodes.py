@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import trio
 
+from meshinfer.extras.simulator.cards import card_with
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.models.catalogue import FORMS
@@ -21,7 +22,7 @@ def mac_or_windows(card: NodeCard) -> NodeCard:
     """The first node has the speed of Windows without llama.cpp, and is the only one with the model's files."""
     like = windows_laptop() if card.name == "node0" else macbook()
     models = card.models if card.name == "node0" else ()
-    return replace(card, computes_float32=like.computes_float32, speeds=like.speeds, models=models)
+    return card_with(card, computes_float32=like.main_device.is_cpu, speeds=like.main_device.speeds, models=models)
 
 
 def cluster_of(model: ModelCard = SMALL_MODEL, **settings: object) -> Cluster:

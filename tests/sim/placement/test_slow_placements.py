@@ -29,6 +29,7 @@ from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.messages import Place
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, SpeedReport
 from tests.sim.whole_agents import SMALL_MODEL
+from tests.tools.machine_cards import announce_main
 
 pytestmark = pytest.mark.ci
 
@@ -61,7 +62,7 @@ def probe_of(node: SimNode, model: ModelCard, home: Path) -> SpeedProbe:
         wanted=wanted,
         at_work=lambda: bool(runners.pids()),
         memory_to_try=lambda: 0,
-        publish_speeds=lambda speeds: this_node.announce(speeds=speeds),
+        publish_speeds=lambda speeds: announce_main(this_node, speeds=speeds),
         publish_memory=lambda _: None,
         running=running,
         fingerprint=lambda: "simulated",

@@ -15,6 +15,7 @@ from meshinfer.planning.costs.cost import HYSTERESIS
 from meshinfer.topology.speed import LinkSpeed
 from tests.__init__ import slow_except
 from tests.sim.whole_agents import simulate
+from tests.tools.machine_cards import announce_main
 from tests.tools.planning_household import SOFTWARE_SECONDS, PlanningHousehold
 from tests.tools.timed_mesh import SimLaptop
 
@@ -116,7 +117,7 @@ def test_the_advice_gains_what_it_says_until_nothing_would_help() -> None:
 
 def test_no_gain_is_predicted_from_assumed_speeds() -> None:
     async def scenario(home: PlanningHousehold) -> None:
-        home.nodes[1].services.this_node.announce(speeds=())
+        announce_main(home.nodes[1].services.this_node, speeds=())
         await trio.sleep(10)
         plan = await home.plan(assume="cable", advise=True)
         for each in (plan["assumed"], plan["advice"]):
@@ -129,7 +130,8 @@ def test_no_gain_is_predicted_from_assumed_speeds() -> None:
 def test_closing_programs_is_advised_before_buying_a_laptop() -> None:
     async def scenario(home: PlanningHousehold) -> None:
         announce = home.nodes[0].services.this_node.announce
-        announce(load=1.0, cpu_cores=8, computes_float32=True, keeps_weights=True)
+        announce(load=1.0, cpu_cores=8)
+        announce_main(home.nodes[0].services.this_node, computes_float32=True, keeps_weights=True)
         before = await home.plan(advise=True)
         assert before["advice"]["assume"] == ["idle=node0"]
         assumed = await home.plan(assume="idle")

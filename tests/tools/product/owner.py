@@ -155,7 +155,9 @@ async def _faulty_gpu(history: RunHistory, rng: random.Random) -> None:
         ready = {each.placement_id for each in card.seats if each.state == "ready"}
         if history.is_calm(start, but=("faulty GPU",)):
             avoiding = [
-                each for each in card.placements if each.placement_id in ready and card.avoids(each.model_digest)
+                each
+                for each in card.placements
+                if each.placement_id in ready and card.main_device.avoids(each.model_digest)
             ]
             history.require(not avoiding, "report", f"a model runs on the GPU of {laptop.name}, which it avoids")
         laptop.gpu.is_faulty, verdicts = False, laptop.gpu.verdicts(laptop.node.home)

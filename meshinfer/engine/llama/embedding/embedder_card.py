@@ -8,7 +8,7 @@ from meshinfer.models.formats.embedders import MAX_INPUT_TOKENS
 from meshinfer.models.formats.gguf import GgufHeader
 from meshinfer.models.formats.gguf_architectures import GGUF_ENCODERS, Pooling, gguf_pooling
 from meshinfer.planning.model_card import EmbedderCard, EngineCard, ModelCard
-from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE
 
 STEP_TOKENS = 256
 """Short inputs are batched into steps of up to this many tokens.

@@ -43,7 +43,7 @@ from meshinfer.planning.model_card import (
     TensorBytes,
     VisionCard,
 )
-from meshinfer.topology.placement import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.images import MAX_IMAGE_PIXELS
 
 _FLOAT_KINDS = {"f32": "float32", "f16": "float16", "bf16": "bfloat16"}

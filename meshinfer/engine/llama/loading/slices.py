@@ -34,7 +34,7 @@ from meshinfer.engine.llama.loading.cuts import (
 from meshinfer.models.formats.gguf import GgufHeader, GgufTensor, GgufValueType
 from meshinfer.models.formats.gguf_mtp import head_tensors
 from meshinfer.models.pieces import ENDS, EVERY, FIRST, LAST
-from meshinfer.planning.capacity.offload_memory import ALWAYS_TIED
+from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 
 ENTRY, EXIT = "entry", "exit"
 """Special node names for the input of the slice's first layer and the output of its last layer."""
@@ -443,7 +443,7 @@ def _outer_tensors(
             tensors.append((replace(tensor, shape=(_STUB_VOCABULARY, *tensor.shape[1:])), TensorContent.ZEROS))
         elif name == EMBEDDING and has_mtp:
             tensors.append((tensor, TensorContent.STORED))
-        elif use == ENDS and is_last and header.architecture not in ALWAYS_TIED:
+        elif use == ENDS and is_last and header.architecture not in profile_of(LLAMA_ENGINE).always_tied:
             # Load the tied embedding only as the LM head. llama.cpp would otherwise load a second copy as the input
             # embedding, which the last stage never reads.
             tensors += [(tensor, TensorContent.ABSENT), (replace(tensor, name=HEAD), TensorContent.STORED)]
