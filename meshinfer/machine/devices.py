@@ -3,7 +3,7 @@
 A short-lived process lists the devices, because the agent loads no engine, and because a GPU's driver may crash or
 hang. In that case a second process lists only the CPU. Devices are listed at start-up, and whenever llama.cpp is
 installed or replaced by another build. A GPU is offered once it has passed its trial, and until it fails
-(`device_trials`).
+(`verdicts`).
 
 A GPU's usable memory is its free memory minus the reserve. It is read only while this node has no seat on that GPU. The
 operator's memory limit bounds each pool.
@@ -29,8 +29,9 @@ from meshinfer.base.ticks import own_dormancy, sleep_to_tick
 from meshinfer.base.units import format_bytes, format_wait
 from meshinfer.config import Settings
 from meshinfer.machine.device_choice import DeviceRules, KnownGpu, choose_devices, with_reserved_memory
-from meshinfer.machine.device_trials import DeviceTrials, TriedDevice, run_trial
+from meshinfer.machine.device_trials import run_trial
 from meshinfer.machine.usable_memory import NEWS_SHARE, OUT_OF_MEMORY_SECONDS, children_bytes, offered_bytes
+from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.models.formats.extras import LLAMA, installed_llama_build
@@ -136,7 +137,7 @@ class DevicePorts:
     build: Callable[[], str] = installed_llama_build
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
     """Returns the total RAM and the part available to runners. Like `rules` and `build`, it blocks."""
-    trials: DeviceTrials | None = None
+    trials: Verdicts | None = None
     """The stored results of the devices' self-tests. With None, all devices count as working."""
     run_trial: Callable[[str], Awaitable[str]] = run_trial
 
@@ -186,9 +187,7 @@ class NodeDevices:
 
     def tried(self, device_id: str) -> TriedDevice | None:
         """The key under which a device's self-test result is stored, or None if llama.cpp lists no such device."""
-        return next(
-            (TriedDevice.of_llama(each, self._build) for each in self._chosen if each.device_id == device_id), None
-        )
+        return next((TriedDevice.of(each, self._build) for each in self._chosen if each.device_id == device_id), None)
 
     def give_up(self, device_id: str, why: str) -> None:
         """Stop offering a device at once, and record a ban. If it is the CPU, llama.cpp is not offered at all."""
@@ -233,8 +232,8 @@ class NodeDevices:
                 await self._ports.measure(device, self._build)
                 await trio.sleep_forever()
 
-    async def _wait_until_working(self, device: EngineDevice, trials: DeviceTrials) -> None:
-        tried = TriedDevice.of_llama(device, self._build)
+    async def _wait_until_working(self, device: EngineDevice, trials: Verdicts) -> None:
+        tried = TriedDevice.of(device, self._build)
         while True:
             verdict = await trio.to_thread.run_sync(partial(trials.verdict, tried))
             if verdict is None and not device.is_cpu:  # listing the devices has already tested the CPU
@@ -259,7 +258,7 @@ class NodeDevices:
 
     async def _read_mlx_failures(self) -> None:
         """Load the warnings for this machine's GPUs that failed in MLX, even if their own nodes have since left."""
-        verdicts = await trio.to_thread.run_sync(self._ports.trials.all) if self._ports.trials else []
+        verdicts = await trio.to_thread.run_sync(self._ports.trials.trials) if self._ports.trials else []
         self._mlx_warnings = [each.warning for each in verdicts if each.failure and each.device.engine != LLAMA_ENGINE]
 
     async def _read_build(self) -> str:

@@ -28,7 +28,7 @@ from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
-from meshinfer.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice
+from meshinfer.machine.verdicts import TrialVerdict, TriedDevice, Verdicts
 from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.system.async_processes import kill_child, read_lines, send_message, start_child
 from meshinfer.system.hardware import nvidia
@@ -141,7 +141,7 @@ async def take_device[Facts](
         return failed is not None
 
     failures: dict[nvidia.Gpu | None, str] = {}
-    trials = DeviceTrials(further.main_home if further else settings.home)
+    trials = Verdicts(further.main_home if further else settings.home)
     if further is not None:
         try:
             return settings, await ask_on(further.gpu.uuid, settings), []
@@ -216,7 +216,7 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
     environment = {**os.environ, JOIN_CODE_VARIABLE: join_code or ""}
     backoff = Backoff(*RESTART_SECONDS)
     pauses = backoff.delays()
-    failure = partial(DeviceTrials(further.main_home).failure, mlx_device(further.gpu))
+    failure = partial(Verdicts(further.main_home).failure, mlx_device(further.gpu))
     while not leaving.is_set():
         began = trio.current_time()
         try:

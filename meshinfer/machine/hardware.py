@@ -22,15 +22,14 @@ from meshinfer.base.ids import ModelId
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.config import Settings
 from meshinfer.machine.device_choice import DeviceRules
-from meshinfer.machine.device_trials import DeviceTrials, TriedDevice
 from meshinfer.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.machine.disk_probe import DiskProbe
 from meshinfer.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
 from meshinfer.machine.gpu_nodes import FurtherNode, mlx_device
 from meshinfer.machine.layer_checks import CheckPorts, LayerChecks
-from meshinfer.machine.model_verdicts import ModelVerdicts
 from meshinfer.machine.node_probes import device_probe, node_probe
 from meshinfer.machine.usable_memory import UsableMemory
+from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.models.engine_crashes import is_interruption
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.parts import PartStore
@@ -83,19 +82,18 @@ class NodeHardware:
         self._settings, self._ports, self._further = settings, ports, further
         self._machine = self._first_machine = machine
         self._first_device = os.environ.get(nvidia.DEVICE_VARIABLE, "")
-        self._trials, self._blame = DeviceTrials(further.main_home if further else settings.home), DeviceBlame()
+        self._verdicts, self._blame = Verdicts(further.main_home if further else settings.home), DeviceBlame()
         self._failed_gpu: TriedDevice | None = None
         """MLX's banned GPU, while MLX computes on the CPU instead. Otherwise None."""
         self._gpu: nvidia.Gpu | None = None
         self._on_this_device = trio.CancelScope()
         node, self._runners = ports.this_node, ports.seats.runners
         self.devices = NodeDevices(
-            node.settings, DevicePorts(node.own_card, node.announce, self._rules, self._measure, trials=self._trials)
+            node.settings, DevicePorts(node.own_card, node.announce, self._rules, self._measure, trials=self._verdicts)
         )
         self._runners.pool_ran_out = self.devices.ran_out
         if ports.layer_checks:
-            verdicts = ModelVerdicts(further.main_home if further else settings.home)
-            ports.layer_checks.ports = CheckPorts(verdicts, self._identify, versions=_versions)
+            ports.layer_checks.ports = CheckPorts(self._verdicts, self._identify, versions=_versions)
 
     async def run(self) -> None:
         """Probe the disk and the devices, and handle runner faults, until cancelled."""
@@ -164,7 +162,7 @@ class NodeHardware:
             log.warning("%s also fails on the CPU, so the GPU is used again", model_id)
             if device := self._failed_gpu if device_id == MAIN_GPU else self.devices.tried(device_id):
                 with suppress(OSError):
-                    self._trials.forget(device)
+                    self._verdicts.forget(device)
         if is_interruption(fault.what):
             log.warning("macOS has interrupted the GPU, so %s continues with smaller prefill chunks", model_id)
             self._ports.this_node.announce(gpu_interruptions=card.gpu_interruptions + 1)
@@ -189,7 +187,7 @@ class NodeHardware:
         if device_id != MAIN_GPU:
             self.devices.give_up(device_id, why)
         else:
-            verdict = self._trials.ban(mlx_device(self._gpu), why)
+            verdict = self._verdicts.ban(mlx_device(self._gpu), why)
             log.warning("%s", verdict.warning)
             if self._further:
                 self._ports.this_node.start_draining()
@@ -208,7 +206,7 @@ class NodeHardware:
 
     async def _return_to(self, gpu: TriedDevice) -> None:
         """Move MLX back to the GPU once its ban ends. The GPU is not retested, because it passed at start-up."""
-        while await trio.to_thread.run_sync(self._trials.failure, gpu):
+        while await trio.to_thread.run_sync(self._verdicts.failure, gpu):
             await sleep_to_tick(LOOK_SECONDS)
         self._failed_gpu = None
         self._move_mlx(self._first_device, self._first_machine)

@@ -27,9 +27,8 @@ from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.ticks import tick_seconds
 from meshinfer.base.units import GIB
-from meshinfer.machine.device_trials import TriedDevice
 from meshinfer.machine.layer_jobs import DeviceCheck, check_device
-from meshinfer.machine.model_verdicts import ModelVerdict, ModelVerdicts
+from meshinfer.machine.verdicts import ModelVerdict, TriedDevice, Verdicts
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.this_node import ThisNode
 from meshinfer.planning.files.stored_layers import has_files
@@ -70,7 +69,7 @@ class _Fault(NamedTuple):
 class CheckPorts:
     """What `LayerChecks` needs from the machine. With the defaults, a node has no GPU."""
 
-    verdicts: ModelVerdicts
+    verdicts: Verdicts
     identify: Callable[[str, str], TriedDevice | None] = lambda _engine, _device_id: None
     """Maps an engine and a device id to the key under which that device's check results are stored.
 
@@ -86,7 +85,7 @@ class LayerChecks:
 
     def __init__(self, this_node: ThisNode, runners: SeatRunners, cache: CacheControl) -> None:
         self._this_node, self._runners, self._cache = this_node, runners, cache
-        self.ports = CheckPorts(ModelVerdicts(this_node.settings.home))
+        self.ports = CheckPorts(Verdicts(this_node.settings.home))
         self._finished: set[tuple[TriedDevice, str, CheckOrder]] = set()
         """The (device, model digest, parameters) of each GPU check that would yield nothing new if repeated."""
         self._checking, self._publishing = trio.Lock(), trio.Lock()
@@ -301,7 +300,7 @@ class LayerChecks:
                 fault=result.fault or before.fault,
                 may_have_spoilt=before.may_have_spoilt or (bool(result.fault) and await self._may_have_run(placement)),
             )
-            await self._this_node.in_thread(partial(self.ports.verdicts.record, verdict))
+            await self._this_node.in_thread(partial(self.ports.verdicts.keep, verdict))
             if result.fault:
                 await self._publish()
 
@@ -324,7 +323,7 @@ class LayerChecks:
     async def _publish(self) -> None:
         """Publish the failed GPU checks on this node's card, and fail the seats that a new fault affects."""
         async with self._publishing:
-            node, stored = self._this_node, await self._this_node.in_thread(self.ports.verdicts.all)
+            node, stored = self._this_node, await self._this_node.in_thread(self.ports.verdicts.checks)
             self._faults = [each for each in stored if each.is_faulty and node.settings.check_gpus]
             cards = node.mesh.topology().nodes
             held = {each.digest for card in cards for each in (*card.models, *card.parts, *card.rank_parts)}
@@ -361,7 +360,7 @@ class LayerChecks:
                 log.warning("the prefix cache of %s may be wrong, and cannot be cleared: %s", verdict.model_id, error)
             else:
                 await self._this_node.in_thread(
-                    partial(self.ports.verdicts.record, replace(verdict, may_have_spoilt=False))
+                    partial(self.ports.verdicts.keep, replace(verdict, may_have_spoilt=False))
                 )
         self._fail_seats(fault.model_digest, fault.device_id, verdict)
 

@@ -27,7 +27,7 @@ from meshinfer.cli.engine import install, wheels
 from meshinfer.cli.engine.install import compile_progress
 from meshinfer.cli.installed_wheels import needed, pack
 from meshinfer.cli.output.terminal import err
-from meshinfer.machine.device_trials import DeviceTrials, TriedDevice
+from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.system.hardware.cpu import cpu_flags
 from meshinfer.system.hardware.nvidia import Gpu
@@ -186,7 +186,7 @@ def test_vulkan_without_a_gpu_replaces_a_cpu_wheel_that_crashes(index: Index, in
 def test_a_build_that_has_failed_in_an_agent_gives_way_until_a_retry(index: Index, installed, tmp_path: Path):
     index.add("cu130", "cuda"), index.add("cpu")
     run()
-    DeviceTrials(tmp_path / "home").record(TriedDevice("llama", "CUDA0", "GeForce", "CUDA"), "it aborted")
+    Verdicts(tmp_path / "home").record(TriedDevice("llama", "CUDA0", "GeForce", "CUDA"), "it aborted")
     assert "GeForce with CUDA: it aborted" in run().stderr
     assert installed == [LlamaBackend.CUDA], "the CPU's build would gain nothing"
     index.add("vulkan", "vulkan")

@@ -16,10 +16,10 @@ from meshinfer.base.units import GIB
 from meshinfer.config import Settings
 from meshinfer.extras.simulator.cards import node_card
 from meshinfer.machine.device_choice import DeviceRules, KnownGpu, choose_devices
-from meshinfer.machine.device_trials import DeviceTrials
 from meshinfer.machine.devices import FREED_SECONDS, GPU_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.machine.node_probes import only_device
 from meshinfer.machine.usable_memory import OUT_OF_MEMORY_SECONDS
+from meshinfer.machine.verdicts import Verdicts
 from meshinfer.system.hardware import nvidia
 from meshinfer.topology.devices import EngineDevice, MemoryPool
 from meshinfer.topology.placement import DeviceLayers, Offload, Placement, Seat
@@ -72,7 +72,7 @@ class Machine:
     cpu_error: str = ""
     rules: DeviceRules = DeviceRules()  # noqa: RUF009 - frozen
     measured: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
-    trials: DeviceTrials | None = None
+    trials: Verdicts | None = None
     outcomes: list[str | MeshinferError] = field(default_factory=list[str | MeshinferError])
     """Of the next trials. Further ones hang."""
     card = replace(node_card("laptop", 8 * GIB), extras=("llama",), engines=("mlx", "llama"))
@@ -150,7 +150,7 @@ async def test_the_card_follows_installations(autojump_clock: MockClock) -> None
 
 async def test_a_verdict_holds_until_the_driver_or_the_build_changes(tmp_path: Path, autojump_clock: MockClock) -> None:
     async def offered(driver: str, build: str, *outcomes: str) -> list[str]:
-        machine = Machine(build=build, trials=DeviceTrials(tmp_path, lambda: driver), outcomes=list(outcomes))
+        machine = Machine(build=build, trials=Verdicts(tmp_path, lambda: driver), outcomes=list(outcomes))
         async with machine.running():
             return machine.offered
 
@@ -163,7 +163,7 @@ async def test_a_verdict_holds_until_the_driver_or_the_build_changes(tmp_path: P
 
 
 async def test_a_gpu_that_is_full_is_tried_later(tmp_path: Path, autojump_clock: MockClock) -> None:
-    machine = Machine(trials=DeviceTrials(tmp_path), outcomes=[MeshinferError("no memory"), ""])
+    machine = Machine(trials=Verdicts(tmp_path), outcomes=[MeshinferError("no memory"), ""])
     async with machine.running():
         assert "no memory" in machine.card.device_faults[0]
         await trio.sleep(GPU_SECONDS + 5)
@@ -175,7 +175,7 @@ async def test_a_failed_device_leaves_the_card_at_once_also_if_that_cannot_be_st
     tmp_path: Path, autojump_clock: MockClock, device: str, left: list[str]
 ) -> None:
     (tmp_path / "device-trials").touch()
-    machine = Machine(trials=DeviceTrials(tmp_path), outcomes=["", ""])
+    machine = Machine(trials=Verdicts(tmp_path), outcomes=["", ""])
     async with machine.running() as devices:
         devices.give_up(device, "it aborted")
         for _ in range(2):

@@ -51,7 +51,7 @@ MAY_READ_IT = {
     "jobs/requests.py": "age of a stored response, which counts a suspend",
     "jobs/storage.py": "age of a sealed copy, which outlives the agent",
     "jobs/tombstones.py": "expiry of a tombstone, which outlives the agent; it is sent as a duration",
-    "machine/device_trials.py": "end of a GPU's ban, which outlives the agent",
+    "machine/verdicts.py": "end of a GPU's ban, which outlives the agent",
     "machine/facts.py": "age of a file",
     "machine/speed_probe.py": "age of a slow model's speed, which outlives the agent",
     "node/records/registry.py": "measures how far other nodes' clocks are ahead",

@@ -17,7 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from meshinfer.cli.app import app
-from meshinfer.machine.model_verdicts import ModelVerdict
+from meshinfer.machine.verdicts import ModelVerdict
 from meshinfer.system.agent_process import RunningAgent, agent
 from meshinfer.system.files import read_state
 from tests.releases.conftest import DATA, home_with_batches

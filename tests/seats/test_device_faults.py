@@ -13,7 +13,8 @@ from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.extras.simulator.cards import card_with, node_card
 from meshinfer.machine import gpu_nodes
-from meshinfer.machine.device_trials import BAN_SECONDS, DeviceTrials, run_trial
+from meshinfer.machine.device_trials import run_trial
+from meshinfer.machine.verdicts import BAN_SECONDS, Verdicts
 from meshinfer.models import engine_jobs
 from meshinfer.models.engine_crashes import START_TRIES, crash_error, unexpected_error
 from meshinfer.seats.device_faults import PROVEN_STEPS, DeviceBlame, RunnerFault
@@ -95,8 +96,8 @@ def test_an_interruption_by_macos_bans_no_gpu(tmp_path: Path, reason: str, is_ba
     ):
         assert isinstance(error, EngineFault)
         assert DeviceBlame().judge(fault(engine="mlx", what=error.what), MAC)[0] == (MAIN_GPU if is_banned else None)
-    DeviceTrials(tmp_path).record(gpu, text)  # as earlier releases did
-    assert bool(DeviceTrials(tmp_path).failure(gpu)) == is_banned
+    Verdicts(tmp_path).record(gpu, text)  # as earlier releases did
+    assert bool(Verdicts(tmp_path).failure(gpu)) == is_banned
 
 
 CUDA_START = [
@@ -130,7 +131,7 @@ async def test_a_trial_outlasts_crashes_at_the_start_of_cuda(tmp_path: Path, mon
 
 def test_a_trial_that_crashed_at_the_start_of_cuda_expires(tmp_path: Path):
     now, gpu = 0.0, gpu_nodes.mlx_device(None)
-    trials = DeviceTrials(tmp_path, clock=lambda: now)
+    trials = Verdicts(tmp_path, clock=lambda: now)
     trials.record(gpu, CUDA_START[0])
     assert trials.failure(gpu)
     now = BAN_SECONDS[0]
@@ -145,7 +146,7 @@ async def test_the_node_of_a_further_gpu_returns_after_its_ban(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ):
     gpu, starts = nvidia.Gpu(1, "GPU-1", "GeForce"), list[float]()
-    trials = DeviceTrials(tmp_path, clock=trio.current_time)
+    trials = Verdicts(tmp_path, clock=trio.current_time)
 
     async def run(*_: object) -> int:
         await trio.lowlevel.checkpoint()
@@ -155,7 +156,7 @@ async def test_the_node_of_a_further_gpu_returns_after_its_ban(
         return 0
 
     monkeypatch.setattr(gpu_nodes, "_run", run)
-    monkeypatch.setattr(gpu_nodes, "DeviceTrials", lambda _: trials)
+    monkeypatch.setattr(gpu_nodes, "Verdicts", lambda _: trials)
     further = gpu_nodes.FurtherNode(gpu=gpu, main_home=tmp_path, main_node_id=MAC.node_id)
     await gpu_nodes.keep_running(Settings(home=tmp_path), further, None, trio.Event())
     assert [at // BAN_SECONDS[0] for at in starts] == [0, 1]
@@ -163,13 +164,13 @@ async def test_the_node_of_a_further_gpu_returns_after_its_ban(
 
 def test_only_a_failed_trial_bans_permanently(tmp_path: Path):
     now, gpu = 0.0, gpu_nodes.mlx_device(None)
-    trials = DeviceTrials(tmp_path, clock=lambda: now)
+    trials = Verdicts(tmp_path, clock=lambda: now)
     for seconds in (*BAN_SECONDS, BAN_SECONDS[-1]):
         trials.ban(gpu, "it aborted")
         now += seconds - 1
         assert trials.failure(gpu)
         now += 1
-        assert (trials.all(), trials.verdict(gpu)) == ([], None)
+        assert (trials.trials(), trials.verdict(gpu)) == ([], None)
     trials.record(gpu, "it aborted")
     now *= 100
     assert trials.failure(gpu)

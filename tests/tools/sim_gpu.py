@@ -8,10 +8,9 @@ from pathlib import Path
 import trio
 
 from meshinfer.extras.simulator.cluster import SimNode
-from meshinfer.machine.device_trials import TriedDevice
 from meshinfer.machine.layer_checks import CheckPorts
 from meshinfer.machine.layer_jobs import DeviceCheck
-from meshinfer.machine.model_verdicts import ModelVerdicts
+from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.topology.devices import MAIN_GPU
 from meshinfer.wire.layer_check import LM_HEAD, CheckedPart, CheckOrder, StepError
 
@@ -37,8 +36,8 @@ class SimGpu:
             self.verdicts(node.home), lambda _engine, device_id: device if device_id == MAIN_GPU else None, self._check
         )
 
-    def verdicts(self, home: Path) -> ModelVerdicts:
-        return ModelVerdicts(home, lambda: self.driver)
+    def verdicts(self, home: Path) -> Verdicts:
+        return Verdicts(home, lambda: self.driver)
 
     async def _check(self, order: CheckOrder, _seconds: float) -> DeviceCheck:
         await trio.sleep(self.seconds)

@@ -210,10 +210,11 @@ def _llama_kernels(here: Settings) -> list[Finding]:
 
 def _llama_failure(home: Path, device: EngineDevice) -> MeshinferError | None:
     """Why an agent would not use the device, or None. A GPU without a stored trial result is tested first."""
-    from meshinfer.machine.device_trials import DeviceTrials, TrialVerdict, TriedDevice, run_trial  # noqa: PLC0415
+    from meshinfer.machine.device_trials import run_trial  # noqa: PLC0415
+    from meshinfer.machine.verdicts import TrialVerdict, TriedDevice, Verdicts  # noqa: PLC0415
 
-    tried = TriedDevice.of_llama(device, installed_llama_build())
-    verdict = DeviceTrials(home).verdict(tried)
+    tried = TriedDevice.of(device, installed_llama_build())
+    verdict = Verdicts(home).verdict(tried)
     if verdict is None and not device.is_cpu:
         try:
             verdict = TrialVerdict(tried, "", trio.run(run_trial, device.device_id))

@@ -93,19 +93,17 @@ def install(
 @app.command()
 def retry(home: HomeOption = None) -> None:
     """Try the GPUs again that have crashed, hung or computed wrong results."""
-    from meshinfer.machine.device_trials import DeviceTrials
-    from meshinfer.machine.model_verdicts import ModelVerdicts
+    from meshinfer.machine.verdicts import Verdicts
 
-    trials = DeviceTrials(home_or_default(home))
-    failed = [each.device for each in trials.all() if each.failure]
+    verdicts = Verdicts(home_or_default(home))
+    failed = [each.device for each in verdicts.trials() if each.failure]
     for device in failed:
-        trials.forget(device)
+        verdicts.forget(device)
         when = "" if device.engine == LLAMA else ", at the latest after `meshinfer restart`"
         out.print(printable(f"{device.name} is tried again with {device.backend}{when}."), markup=False, soft_wrap=True)
-    verdicts = ModelVerdicts(home_or_default(home))
-    faults = [each for each in verdicts.all() if each.fault]
+    faults = [each for each in verdicts.checks() if each.fault]
     for verdict in faults:
-        verdicts.forget(verdict)
+        verdicts.forget(verdict.device, verdict.model_digest)
         text = f"{verdict.device.name} is checked again at the next load of {verdict.model_id}."
         out.print(printable(text), markup=False, soft_wrap=True)
     if not (failed or faults):
@@ -119,10 +117,10 @@ def trust(
 ) -> None:
     """Let a model use this machine's GPU although it failed the check. `meshinfer engine retry` undoes that."""
     from meshinfer.cli.agents.model_choice import model_among
-    from meshinfer.machine.model_verdicts import ModelVerdicts
+    from meshinfer.machine.verdicts import Verdicts
 
-    verdicts = ModelVerdicts(home_or_default(home))
-    faults = [each for each in verdicts.all() if each.fault]
+    verdicts = Verdicts(home_or_default(home))
+    faults = [each for each in verdicts.checks() if each.fault]
     model_id = model_among(model, {each.model_id for each in faults})
     if not (chosen := [each for each in faults if each.model_id == model_id]):
         raise BadInput(

@@ -20,7 +20,7 @@ from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine import wheels
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
-from meshinfer.machine.device_trials import DeviceTrials
+from meshinfer.machine.verdicts import Verdicts
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
 from meshinfer.system.hardware.power import blocking_sleep_assertion
@@ -156,7 +156,7 @@ def _add_vnni() -> None:
 
 
 def _failed_backends(home: Path) -> set[LlamaBackend]:
-    verdicts, failed = DeviceTrials(home).all(), set[LlamaBackend]()
+    verdicts, failed = Verdicts(home).trials(), set[LlamaBackend]()
     for backend in (LlamaBackend.CUDA, LlamaBackend.VULKAN, LlamaBackend.ROCM):
         own = [each for each in verdicts if (each.device.engine, each.device.backend.lower()) == (LLAMA, backend)]
         if own and all(each.failure for each in own):

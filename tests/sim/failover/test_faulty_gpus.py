@@ -74,7 +74,7 @@ def faults(node: SimNode) -> list[str]:
 
 
 def trust(home: Household, node: SimNode) -> None:
-    (verdict,) = (verdicts := home.gpu(node).verdicts(node.home)).all()
+    (verdict,) = (verdicts := home.gpu(node).verdicts(node.home)).checks()
     verdicts.save(replace(verdict, is_overruled=True))
 
 
@@ -98,8 +98,8 @@ async def first_holder(home: Household) -> SimNode:
     await home.ask()
     node = home.holders()[0]
     await home.unload()
-    for verdict in (verdicts := home.gpu(node).verdicts(node.home)).all():
-        verdicts.forget(verdict)
+    for verdict in (verdicts := home.gpu(node).verdicts(node.home)).checks():
+        verdicts.forget(verdict.device, verdict.model_digest)
     return node
 
 

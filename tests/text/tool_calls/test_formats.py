@@ -89,7 +89,7 @@ def test_calls_of_families_without_a_parser_in_mlx_lm(sign: str):
 
 
 @pytest.mark.parametrize("answer", ['{"city": "Paris"}', '{"name": "Ann", "parameters": {}}', 'like {"name": "news"}'])
-def test_an_answer_in_json_is_no_call_of_llama(answer: str):
+def test_an_answer_in_json_is_no_call_of(answer: str):
     assert _whole(_deltas(_model(template="ipython"), answer)) == (answer, "", [])
 
 

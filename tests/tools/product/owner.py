@@ -161,8 +161,8 @@ async def _faulty_gpu(history: RunHistory, rng: random.Random) -> None:
             ]
             history.require(not avoiding, "report", f"a model runs on the GPU of {laptop.name}, which it avoids")
         laptop.gpu.is_faulty, verdicts = False, laptop.gpu.verdicts(laptop.node.home)
-        for verdict in verdicts.all():
-            verdicts.forget(verdict)
+        for verdict in verdicts.checks():
+            verdicts.forget(verdict.device, verdict.model_digest)
         await trio.sleep(3)  # the agent reads the verdicts again
 
 
