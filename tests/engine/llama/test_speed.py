@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import BadInput
+from meshinfer.engine import speed_schedule
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.machine import speed
@@ -43,7 +44,7 @@ def test_random_weights_give_finite_logits(tmp_path: Path, model: RandomModel) -
 
 def test_each_kind_gets_its_rates_and_recurrences(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHINFER_THREADS", "1")
-    monkeypatch.setattr(speed, "WORKING_SET_BYTES", 2**20)
+    monkeypatch.setattr(speed_schedule, "WORKING_SET_BYTES", 2**20)
     odd = LayerShape(576, 200, 9, 3, 256)
     (first, second), _ = speed.measure([("iq2_xxs", SMALL.with_recurrences(["conv"])), ("q4_k", odd)], 0.0)
     assert (first.kind, second.kind) == ("iq2_xxs", "q4_k")
@@ -53,7 +54,7 @@ def test_each_kind_gets_its_rates_and_recurrences(monkeypatch: pytest.MonkeyPatc
 
 def test_overheads_from_a_busy_moment_at_most_double_a_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     """A tenfold rate is implausible, so the node would stay unmeasured."""
-    monkeypatch.setattr(speed, "WORKING_SET_BYTES", 2**20)
+    monkeypatch.setattr(speed_schedule, "WORKING_SET_BYTES", 2**20)
     monkeypatch.setattr(speed, "repeat", lambda *_, **__: Times(0.01, 0.0, 5))
     probe = speed._Probe(CPU_DEVICE)
     calm, busy = (probe.weights("q4_k", SMALL, NodeSpeed(1.0, 1.0, step, 0.0), 0.0).speed for step in (0.0, 1.0))

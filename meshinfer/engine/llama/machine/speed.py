@@ -1,16 +1,7 @@
-"""Measures how fast llama.cpp runs layers on one device: the fields of `NodeSpeed`, for each format of weights.
+"""Measures how fast llama.cpp runs layers on one device, by the schedule of `engine.speed_schedule`.
 
-MLX's probe (`engine.mlx.machine.speed`) times the same steps, so the planner can compare the engines. Random models are
-loaded and run as in a seat. Overheads, attention and recurrences do not depend on the weights' format, and are measured
-once.
-
-| measured | gives |
-|---|---|
-| decode steps through few and through many narrow layers | overhead per step and per layer |
-| single and batched decode, with weights too large to cache | weight bandwidth, cost per extra batch row |
-| a short and a long prefill chunk | FLOP/s, fixed cost per pass over the weights |
-| a chunk and a decode step after a long context | FLOP/s of attention, KV cache read rate |
-| steps and chunks of recurrent layers, with small and with typical state sizes | `RecurrenceSpeed` |
+Random models are loaded and run as in a seat. Overheads and attention do not depend on the weights' format, and are
+measured once.
 """
 
 from __future__ import annotations
@@ -18,13 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.units import MIB
 from meshinfer.engine.cpu_sampling import sample_rows
 from meshinfer.engine.interface import SampleInput
 from meshinfer.engine.llama.machine.devices import has_discrete_gpu
@@ -38,31 +28,29 @@ from meshinfer.engine.llama.machine.random_steps import (
 )
 from meshinfer.engine.llama.machine.tuning import kernel_choice, repacks, thread_counts
 from meshinfer.engine.repeat import Times, less_overheads, repeat
+from meshinfer.engine.speed_schedule import (
+    LEAST_SHARE_LEFT,
+    NARROW_LAYERS,
+    RECURRENT_LAYERS,
+    SHORT_CHUNK_TOKENS,
+    cache_rate,
+    decode_layers,
+    measure_formats,
+    overheads,
+    rate_of,
+)
 from meshinfer.planning.costs.cost import many_rows_seconds
-from meshinfer.system.hardware.cpu import beyond_caches, cpu_timer, waited_seconds
+from meshinfer.system.hardware.cpu import cpu_timer, waited_seconds
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed
+from meshinfer.topology.speed import NodeSpeed
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind
 
-WORKING_SET_BYTES, GPU_WORKING_SET_BYTES = 64 * MIB, 256 * MIB
-"""Minimum bytes of weights per decode step, chosen to exceed the device's caches.
-
-Higher values enlarge each run and its temporary file.
-"""
-MOST_LAYERS = 64
-SHORT_CHUNK_TOKENS = 32
-ATTENTION_LAYERS, RECURRENT_LAYERS, NARROW_LAYERS = 4, 8, (2, 18)
+ATTENTION_LAYERS = 4
 LARGEST_HIDDEN, LARGEST_GPU_HIDDEN = 2048, 4096
 """Maximum hidden size in the probe. Wider layers are equally fast per byte, but take too long to measure."""
-RECURRENCE_SHARE = 0.3
-"""Extra time for measuring each kind of recurrent layer, as a fraction of the speed probe's time budget."""
 RUNNER_SECONDS = 1e-3
 """The runner's overhead per step, for frames, checks and waking threads. MLX's probe adds the same amount."""
-_NOISE_SHARE = 0.05
-"""An increase in run time below this fraction is treated as noise."""
-_LEAST_SHARE_LEFT = 0.1
-"""Minimum fraction of a measured time that remains after overheads are subtracted."""
 _NARROW = LayerShape(NARROW_WIDTH, NARROW_WIDTH, heads=1, kv_heads=1)
 _BLOCK = 256
 """Matrix widths are rounded to a multiple of this, the longest quantisation block."""
@@ -85,26 +73,27 @@ def measure(
         return (), None
     probe, end = _Probe(device_id), time.monotonic() + seconds
     common = probe.common(probe.fitted(kinds[0][1]), 0.3 * seconds)
-    measured: list[MeasuredKind] = []
-    for index, (kind, shape) in enumerate(kinds):
-        measured.append(
-            probe.weights(kind, probe.fitted(shape), common, (end - time.monotonic()) / (len(kinds) - index))
-        )
-    names = sorted({name for _, shape in kinds for name in shape.recurrences})
-    # Use the first weight format's speed to subtract the time of the recurrent models' matrix products. Their matrices
-    # are in Q8_0, but are so small that all formats take about as long.
-    found = {name: probe.recurrence(name, measured[0].speed, RECURRENCE_SHARE * seconds) for name in names}
-    return tuple(
-        replace(
-            each,
-            speed=replace(
-                each.speed,
-                step_overhead_seconds=each.speed.step_overhead_seconds + RUNNER_SECONDS,
-                recurrences=tuple(found[name] for name in shape.recurrences),
-            ),
-        )
-        for each, (_, shape) in zip(measured, kinds, strict=True)
+    return measure_formats(
+        kinds, partial(_Format, probe, common), max(0.0, end - time.monotonic()), time.monotonic
     ), None
+
+
+@dataclass(frozen=True, slots=True)
+class _Format:
+    probe: _Probe
+    common: NodeSpeed
+    kind: str
+    shape: LayerShape
+
+    def measure(self, seconds: float) -> MeasuredKind:
+        return self.probe.weights(self.kind, self.probe.fitted(self.shape), self.common, seconds)
+
+    def recurrent_layer(
+        self, name: str, speed: NodeSpeed, seconds: float, *, is_narrow: bool
+    ) -> tuple[int, float, float]:
+        # The matrices are in Q8_0, but so small that all formats take about as long.
+        speed = replace(speed, step_overhead_seconds=self.common.step_overhead_seconds)
+        return self.probe.recurrent_layer(recurrent(name, RECURRENT_LAYERS, is_narrow=is_narrow), speed, seconds)
 
 
 class _Probe:
@@ -132,8 +121,7 @@ class _Probe:
         for layers in NARROW_LAYERS:
             with self._loaded(transformer(_NARROW, layers, Q8_0)) as steps:
                 times.append(self._repeat(steps.run, 0.1 * seconds).median)
-        layer = max(0.0, times[1] - times[0]) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
-        step = max(0.0, times[0] - NARROW_LAYERS[0] * layer)
+        step, layer = overheads(*times)
         attention, cache = self._attention(shape, 0.7 * seconds)
         return NodeSpeed(1.0, 1.0, step, 0.0, layer, cache, attention_flops_per_second=attention)
 
@@ -149,18 +137,15 @@ class _Probe:
             more_chunk = self._repeat(partial(steps.run, tokens), 0.45 * seconds).median - chunk
             more_step = self._repeat(steps.run, 0.25 * seconds).median - step
         flops = ATTENTION_LAYERS * CONTEXT_TOKENS * 4 * shape.hidden
-        attention = tokens * flops / more_chunk if more_chunk > _NOISE_SHARE * chunk else 0.0
-        if more_step <= _NOISE_SHARE * step:
-            return attention, 0.0
-        reading = max(more_step - (flops / attention if attention else 0.0), _LEAST_SHARE_LEFT * more_step)
-        return attention, ATTENTION_LAYERS * CONTEXT_TOKENS * 4 * shape.kv_heads * shape.head_width / reading
+        attention = rate_of(tokens * flops, more_chunk, chunk)
+        size_bytes = ATTENTION_LAYERS * CONTEXT_TOKENS * 4 * shape.kv_heads * shape.head_width
+        return attention, cache_rate(size_bytes, more_step, flops / attention if attention else 0.0, step)
 
     def weights(self, kind: str, shape: LayerShape, common: NodeSpeed, seconds: float) -> MeasuredKind:
         end = time.monotonic() + seconds
         one = transformer(shape, 1, TYPES[kind])
         sampling = self._sampling(shape.vocabulary, 0.03 * seconds)
-        working_set = beyond_caches(WORKING_SET_BYTES) if self._is_cpu else GPU_WORKING_SET_BYTES
-        layers = min(MOST_LAYERS, -(-working_set // one.layer_bytes))
+        layers = decode_layers(one.layer_bytes, is_cpu=self._is_cpu)
         # A GPU computes one layer's chunk in a tenth of a millisecond, which is less than the step's overhead.
         flops, unpacking = self._prefill(
             one if self._is_cpu else replace(one, layers=layers), shape, common, 0.4 * seconds
@@ -173,8 +158,9 @@ class _Probe:
             common,
             stream_bytes_per_second=read / self._less_overheads(alone.median, common, layers),
             flops_per_second=flops,
+            step_overhead_seconds=common.step_overhead_seconds + RUNNER_SECONDS,
             sampling_seconds=sampling,
-            row_bytes_per_second=(BATCH_ROWS - 1) * read / more if more > _NOISE_SHARE * alone.median else 0.0,
+            row_bytes_per_second=rate_of((BATCH_ROWS - 1) * read, more, alone.median),
             pass_bytes_per_second=unpacking,
             attention_flops_per_second=common.attention_flops_per_second or flops,
         )
@@ -199,29 +185,16 @@ class _Probe:
             many = layer_seconds(long, 0.7)
         least, most = (2 * count * (model.layer_weights + shape.hidden * count) for count in (short, long))
         # To limit noise, assume that arithmetic takes between half and all of the long chunk's time.
-        flops = min(max((most - least) / max(many - few, _LEAST_SHARE_LEFT * many), most / many), 2 * most / many)
+        flops = min(max((most - least) / max(many - few, LEAST_SHARE_LEFT * many), most / many), 2 * most / many)
         before = many - most / flops
-        return flops, model.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
+        return flops, rate_of(model.layer_bytes, before, few)
 
     def _sampling(self, vocabulary: int, seconds: float) -> float:
         logits = np.random.default_rng(0).standard_normal((1, vocabulary), np.float32)
         inputs = [SampleInput(Sampling(seed=0, temperature=0.0), index=0)]
         return self._repeat(lambda: sample_rows(logits, inputs), seconds).median
 
-    def recurrence(self, name: str, speed: NodeSpeed, seconds: float) -> RecurrenceSpeed:
-        """Measure a recurrence's decode and prefill speeds, by a linear fit through two state sizes."""
-        (few, *narrow), (many, *usual) = (
-            self._recurrent_layer(recurrent(name, RECURRENT_LAYERS, is_narrow=is_narrow), speed, share * seconds)
-            for share, is_narrow in ((0.25, True), (0.75, False))
-        )
-        step, token = (max(0.0, wide - thin) / (many - few) for thin, wide in zip(narrow, usual, strict=True))
-        return RecurrenceSpeed(name, max(0.0, narrow[0] - few * step), step, max(0.0, narrow[1] - few * token), token)
-
-    def _recurrent_layer(self, model: RandomModel, speed: NodeSpeed, seconds: float) -> tuple[int, float, float]:
-        """Measure one recurrent layer, excluding its matrix products.
-
-        Returns (state elements, seconds per decode step, seconds per prefill token).
-        """
+    def recurrent_layer(self, model: RandomModel, speed: NodeSpeed, seconds: float) -> tuple[int, float, float]:
         tokens = SHORT_CHUNK_TOKENS if self._is_cpu else CHUNK_TOKENS
         with self._loaded(model) as steps:
             step, chunk = (
@@ -246,5 +219,5 @@ class _Probe:
         return repeat(run, max(0.0, seconds), now=time.monotonic, timer=self._timer, waited=self._waited)
 
     def _less_overheads(self, seconds: float, speed: NodeSpeed, layers: int) -> float:
-        overheads = speed.step_overhead_seconds + layers * speed.layer_overhead_seconds
-        return less_overheads(seconds, overheads, products_dominate=self._is_cpu)
+        fixed = speed.step_overhead_seconds + layers * speed.layer_overhead_seconds
+        return less_overheads(seconds, fixed, products_dominate=self._is_cpu)

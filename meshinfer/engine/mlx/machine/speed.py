@@ -1,23 +1,7 @@
-"""Measures how fast this machine runs layers: the fields of `NodeSpeed`, for each format of weights.
+"""Measures how fast MLX runs layers on this machine, by the schedule of `engine.speed_schedule`.
 
-The measured layers are those of mlx-lm's Llama, with the sizes of a model on this node and random weights. They run as
-in a seat (`random_stage`). The results are the rates and times that the cost model uses:
-
-| measured | gives |
-|---|---|
-| decode steps of very narrow layers, with few and with many layers | overhead per step `o`, overhead per layer `l` |
-| the same steps, not captured (`captured_steps`) | time per layer to build a graph |
-| a decode step over more weights than any cache holds | stream rate: bytes of a layer / (time of a layer − l), without o |
-| the same step with a long context | cache rate: bytes of keys and values / additional time, without its arithmetic |
-| the same step for two sessions | row rate: bytes of a layer / additional time |
-| a short and a long prefill chunk | FLOP/s: additional work / additional time of the long one |
-| what remains of the chunk's time | pass rate: bytes of a layer / that time |
-| a short chunk after a long context | FLOP/s of attention: its work / additional time |
-| steps and chunks of recurrent layers, with narrow and with usual states | `RecurrenceSpeed`: the time beyond that of their matrices |
-
-Whole layers are measured instead of single matrix products, because the operations in between (norms, rotary positions,
-softmax, unpacking) also take time that grows with the layer's size. On a CPU, they take a third of the prefill time.
-The size-independent part is the per-layer overhead `l`, which is measured with the narrow layers.
+The measured layers are those of mlx-lm's Llama, with the sizes of a model on this node and random weights
+(`random_stage`). Narrow layers are also timed without capture (`captured_steps`), which gives the time to build a graph.
 
 Times are taken with `Platform.timer`. Runs in which another program took a core are left out (`engine.repeat`).
 """
@@ -38,104 +22,68 @@ from meshinfer.engine.mlx.machine.platform import Platform
 from meshinfer.engine.mlx.machine.random_stage import CONTEXT_TOKENS, NARROW, RandomStage, random_stage, recurrent_stage
 from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.engine.repeat import Clock, Times, less_overheads, repeat, timed
+from meshinfer.engine.speed_schedule import (
+    GPU_WORKING_SET_BYTES,
+    NARROW_LAYERS,
+    RECURRENT_LAYERS,
+    SHORT_CHUNK_TOKENS,
+    WORKING_SET_BYTES,
+    cache_rate,
+    decode_layers,
+    measure_formats,
+    overheads,
+    rate_of,
+)
 from meshinfer.planning.costs.cost import many_rows_seconds
-from meshinfer.system.hardware.cpu import beyond_caches, waited_seconds
+from meshinfer.system.hardware.cpu import waited_seconds
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.speed import NodeSpeed, RecurrenceSpeed, engine_kind
+from meshinfer.topology.speed import NodeSpeed, engine_kind
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, packing_of
 
-WORKING_SET_BYTES = 64 * 2**20
-"""Bytes of weights that the decode measurement reads on a CPU.
-
-The weights are always read in the same order, so any smaller processor cache evicts them before they are reused.
-Laptops have 8 to 48 MB of cache; `beyond_caches` enlarges the working set for larger caches. A run over 64 MiB takes
-0.1 s, with 4-bit weights on one CPU core.
-"""
-GPU_WORKING_SET_BYTES = 256 * 2**20
-"""Bytes of weights that the decode measurement reads on a GPU.
-
-The working set is larger than on a CPU, because a GPU has up to 96 MB of cache, and reads 64 MB in less than a step's
-fixed overhead.
-"""
 STREAM_SECONDS = 1.0
 """Minimum duration of the decode measurement, if time allows.
 
 Shorter measurements are unreliable: on a shared or throttled processor, even four consistent step times can be 30 %
 off.
 """
-MOST_LAYERS = 64
 CHUNK_TOKENS = 256
 """Length of the long chunk in the prefill measurement.
 
 Serving usually has chunks of 512 tokens. These give only 3 % more FLOP/s, but take twice as long to measure (float32 on
 a CPU).
 """
-SHORT_CHUNK_TOKENS = 32
-"""Length of the short prefill chunk.
-
-It is long enough for matrix products to reach their full rate, and short enough for the fixed cost to be a measurable
-share.
-"""
 CHUNK_LAYERS = 2
 LEAST_CHUNK_RUNS = 3
 """Minimum number of prefill runs that must fit in the time budget. The chunk is shortened until they do."""
-RECURRENT_LAYERS = 8
-"""Layers in the recurrent decode measurement. Their states total 16 MB, more than a core's private caches hold."""
-RECURRENCE_SHARE = 0.3
-"""Extra time for measuring each kind of recurrent layer, as a fraction of the probe's time budget.
-
-A node measures only the kinds that the models in its mesh use.
-"""
-_NOISE_SHARE = 0.05
-"""A difference between two timings counts as noise if it is below this fraction of a run's time."""
 LARGEST_WITHOUT_KERNELS = LayerShape(hidden=512, intermediate=1536, heads=8, kv_heads=2)
 """Largest layer shape to measure on a CPU without the kernels.
 
 Such a CPU reaches 2 GFLOP/s, so measuring the layers of an 8B model would take over a minute.
 """
-NARROW_LAYERS = (2, 18)
 RUNNER_GRAPHS = 7
 """A runner's overhead per step, as a multiple of the time to build one layer's graph.
 
 The overhead (frames, checks, waking threads) is 1 ms on a recent processor, and 2.5 ms on one from 2017. It scales with
 graph building, because both depend on the speed of Python.
 """
-_LEAST_SHARE_LEFT = 0.1
-"""Minimum fraction of a measured time that remains after overheads are subtracted.
-
-With tiny layers, noise could otherwise make the result zero or negative.
-"""
 
 
 def measure_speeds(
     kinds: Sequence[tuple[str, LayerShape]], platform: Platform, seconds: float, now: Clock = time.monotonic
 ) -> tuple[MeasuredKind, ...]:
-    """Measure each kind of weights with layers of the given shape, within about `seconds` in total.
-
-    Every measurement runs at least once per kind, even if that takes longer. The time for measuring recurrent layers
-    comes on top of `seconds`.
+    """Measure each kind of weights, within about `seconds` in total (`measure_formats`).
 
     Raises:
         BadInput: unknown kind.
     """
+    probe_for = partial(_Probe, platform=platform, now=now)
     if not platform.is_cpu:
         # Warm up first: a GPU compiles kernels in its first runs, which could use up the time budget.
-        for kind, shape in kinds:
-            probe = _Probe(kind, shape, platform, now)
-            probe.with_recurrences(probe.measure(0.0), 0.0)
-    end = now() + seconds
-    measured: list[MeasuredKind] = []
-    for index, (kind, shape) in enumerate(kinds):
-        left = (end - now()) / (len(kinds) - index)
-        probe = _Probe(kind, shape, platform, now)
-        measured.append(probe.measure(left))
-        if shape.recurrences:
-            begin = now()
-            measured[-1] = probe.with_recurrences(measured[-1], RECURRENCE_SHARE * seconds)
-            end += now() - begin
-        mx.clear_cache()
-    return tuple(measured)
+        measure_formats(kinds, probe_for, 0.0, now)
+    measured = measure_formats(kinds, probe_for, seconds, now)
+    mx.clear_cache()
+    return measured
 
 
 class _Probe:
@@ -168,6 +116,7 @@ class _Probe:
                 self._waited = lambda: waited_seconds() / helpers
 
     def measure(self, seconds: float) -> MeasuredKind:
+        mx.clear_cache()
         end = self._now() + seconds
         step_overhead, layer_overhead, graph = self._overheads(0.15 * seconds)
         sampling = self._sampling(0.03 * seconds)
@@ -191,11 +140,6 @@ class _Probe:
         )
         return MeasuredKind(self._kind, speed, decode.spread, decode.count)
 
-    def with_recurrences(self, measured: MeasuredKind, seconds_each: float) -> MeasuredKind:
-        """Measure each kind of recurrent layer in the probe's shape, and return `measured` with those speeds."""
-        found = tuple(self._recurrence(name, measured.speed, seconds_each) for name in self._shape.recurrences)
-        return replace(measured, speed=replace(measured.speed, recurrences=found))
-
     # --- measurements -----------------------------------------------------------------------------
 
     def _overheads(self, allowed_seconds: float) -> tuple[float, float, float]:
@@ -204,12 +148,11 @@ class _Probe:
             random_stage(self._packing, NARROW, layers, self._dtype, self._platform) for layers in NARROW_LAYERS
         )
         few, many = (self._steps(stage, allowed_seconds / 3).median for stage in (short, long))
-        layer = max(0.0, many - few) / (NARROW_LAYERS[1] - NARROW_LAYERS[0])
         graph = 0.0
         if long.captured.can_capture(long.rows):
             long.captured.disable()
             graph = max(0.0, self._steps(long, allowed_seconds / 3).median - many) / NARROW_LAYERS[1]
-        return max(0.0, few - NARROW_LAYERS[0] * layer), layer, graph
+        return *overheads(few, many), graph
 
     def _decode(
         self, allowed_seconds: float, step_overhead: float, layer_overhead: float, attention: float
@@ -218,24 +161,22 @@ class _Probe:
         end = self._now() + allowed_seconds
         one = random_stage(self._packing, self._shape, 1, self._dtype, self._platform)
         working_set = WORKING_SET_BYTES if self._platform.is_cpu else GPU_WORKING_SET_BYTES
-        weight_bytes = beyond_caches(working_set) if self._platform.is_cpu else working_set
-        layers = min(MOST_LAYERS, -(-weight_bytes // one.layer_bytes))
+        layers = decode_layers(one.layer_bytes, is_cpu=self._platform.is_cpu)
         stage = random_stage(self._packing, self._shape, layers, self._dtype, self._platform)
         empty = self._steps(stage, 0.6 * (end - self._now()), STREAM_SECONDS)
         step = empty.median
         stage.reset(rows=2)
         second = self._steps(stage, 0.5 * (end - self._now())).median - step
         in_layers = max(0.0, step - step_overhead)
-        overheads = step_overhead + layers * layer_overhead
-        stream = layers * stage.layer_bytes / less_overheads(step, overheads, products_dominate=self._platform.is_cpu)
+        fixed = step_overhead + layers * layer_overhead
+        stream = layers * stage.layer_bytes / less_overheads(step, fixed, products_dominate=self._platform.is_cpu)
         few = min(layers, -(-working_set // stage.context_bytes))
         stage.keep_layers(few)
         stage.fill_context()
         full = self._steps(stage, end - self._now()).median
         longer = full - step_overhead - in_layers * few / layers
-        reading = max(longer - few * self._attention_flops(1) / attention, _LEAST_SHARE_LEFT * longer)
-        cache = few * stage.context_bytes / reading if longer > _NOISE_SHARE * full else 0.0
-        return empty, stream, cache, layers * stage.layer_bytes / second if second > _NOISE_SHARE * step else 0.0
+        cache = cache_rate(few * stage.context_bytes, longer, few * self._attention_flops(1) / attention, full)
+        return empty, stream, cache, rate_of(layers * stage.layer_bytes, second, step)
 
     def _prefill(self, allowed_seconds: float, step_overhead: float, layer_overhead: float) -> tuple[float, float]:
         """Measure prefill: FLOP/s, and bytes per second of one pass over the weights (0 if lost in noise).
@@ -254,7 +195,7 @@ class _Probe:
         grew = less_overheads(many, few, products_dominate=self._platform.is_cpu and long >= 4 * short)
         flops = (self._flops(long) - self._flops(short)) / grew
         before = many - self._flops(long) / flops
-        return flops, stage.layer_bytes / before if before > _NOISE_SHARE * few else 0.0
+        return flops, rate_of(stage.layer_bytes, before, few)
 
     def _attention(self, allowed_seconds: float) -> float:
         """Measure attention's FLOP/s, or return 0 if it is lost in noise.
@@ -268,7 +209,7 @@ class _Probe:
         first = self._repeat(partial(stage.prefill, tokens), 0.3 * allowed_seconds).median
         stage.fill_context()
         longer = self._repeat(partial(stage.continue_prefill, tokens), 0.7 * allowed_seconds).median - first
-        return self._attention_flops(tokens) / longer if longer > _NOISE_SHARE * first else 0.0
+        return rate_of(self._attention_flops(tokens), longer, first)
 
     def _attention_flops(self, tokens: int) -> float:
         """Return one layer's attention FLOPs for `tokens` queries over a context of `CONTEXT_TOKENS`."""
@@ -285,29 +226,16 @@ class _Probe:
             tokens, seconds = 2 * tokens, 2 * seconds
         return tokens
 
-    def _recurrence(self, name: str, speed: NodeSpeed, allowed_seconds: float) -> RecurrenceSpeed:
-        """Measure a recurrence at two state sizes, and fit a line through the times for decode and for prefill."""
-        (few, *narrow), (many, *usual) = (
-            self._recurrent_layer(name, speed, share * allowed_seconds, is_narrow=is_narrow)
-            for share, is_narrow in ((0.25, True), (0.75, False))
-        )
-        step, token = (max(0.0, wide - thin) / (many - few) for thin, wide in zip(narrow, usual, strict=True))
-        return RecurrenceSpeed(name, max(0.0, narrow[0] - few * step), step, max(0.0, narrow[1] - few * token), token)
-
-    def _recurrent_layer(
-        self, name: str, speed: NodeSpeed, allowed_seconds: float, *, is_narrow: bool
+    def recurrent_layer(
+        self, name: str, speed: NodeSpeed, seconds: float, *, is_narrow: bool
     ) -> tuple[int, float, float]:
-        """Measure one recurrent layer, excluding the time of its matrix products.
-
-        Returns (state elements, seconds per decode step, seconds per prefill token).
-        """
         stage = recurrent_stage(name, self._packing, RECURRENT_LAYERS, self._dtype, self._platform, is_narrow=is_narrow)
         once = max(0.0, speed.step_overhead_seconds - RUNNER_GRAPHS * speed.graph_seconds)
-        step = (self._steps(stage, 0.3 * allowed_seconds).median - once) / RECURRENT_LAYERS
+        step = (self._steps(stage, 0.3 * seconds).median - once) / RECURRENT_LAYERS
         step = max(0.0, step - stage.layer_bytes / speed.stream_bytes_per_second)
         stage.keep_layers(1)
-        tokens = self._chunk_tokens(stage.continue_prefill, 0.7 * allowed_seconds)
-        chunk = self._repeat(partial(stage.continue_prefill, tokens), 0.6 * allowed_seconds).median
+        tokens = self._chunk_tokens(stage.continue_prefill, 0.7 * seconds)
+        chunk = self._repeat(partial(stage.continue_prefill, tokens), 0.6 * seconds).median
         chunk -= once + speed.layer_overhead_seconds + speed.graph_seconds
         chunk -= many_rows_seconds(speed, stage.layer_bytes, 2 * tokens * stage.layer_weights)
         return stage.state_elements, step, max(0.0, chunk) / tokens
