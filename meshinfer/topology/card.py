@@ -301,146 +301,69 @@ Pace = Literal["prompt", "stalled", "overloaded"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class NodeCard:
-    """Everything that a node publishes about itself, except its links."""
+class CardIdentity:
+    """Who a node is, and where it can be reached."""
 
     node_id: WireNodeId
     incarnation: Count
     version: Count
     name: ShortText
     agent_version: ShortText
+    main_node_id: ShortText = ""
+    """If this node serves a machine's extra GPU, the id of the main node there. Both share a disk and fail together."""
     addresses: Annotated[tuple[ShortText, ...], sized(0, 32)]
     """`host:port` of the node's libp2p listener on each usable interface. Its runners listen on the same hosts."""
     api_url: ShortText
     """URL of the node's HTTP API. Empty if other machines cannot reach it. It follows a change of address."""
+    coordinate: Coordinate | None = None
+    """Network coordinate, to estimate links that are not measured. None in a mesh small enough to measure all."""
+    blocked: Annotated[tuple[WireNodeId, ...], sized(0, 16)] = ()
+    """The nodes whose agents this node can reach, but whose runners' ports recently did not answer. Sorted by id."""
+
+    @property
+    def machine_id(self) -> str:
+        """An id that all nodes of one machine share: the id of its main node."""
+        return self.main_node_id or self.node_id
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """Sort key of one node's cards: newer cards compare greater."""
+        return (self.incarnation, self.version)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CardDevices:
+    """What a node computes with."""
+
     platform: ShortText
     cpu_cores: Count
-    memory_total_bytes: Count
-    memory_usable_bytes: Count
-    """Memory that all runners together may use: what the machine has available, or the operator's lower limit."""
-    memory_promised_bytes: Count
-    """Memory reserved for this node's seats, loaded or not. The rest of `memory_usable_bytes` is free."""
-    runner_overhead_bytes: Count
-    """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
     load: Annotated[float, finite(0)]
     """The share of all cores' time that programs other than meshinfer use, smoothed over half a minute.
 
     The system's load average would not do: it includes the runners, and counts briefly waiting processes as computing.
     """
-    models: Annotated[tuple[HeldModel, ...], sized(0, 64)] = ()
-    """The complete models in the node's store.
-
-    Gossip carries at most 64 in this field, and the rest in `Announcement.more_models`.
-    """
-    seats: Annotated[tuple[SeatReport, ...], sized(0, 64)] = ()
-    placements: Annotated[tuple[Placement, ...], sized(0, 64)] = ()
-    """The full placement of each entry in `seats`, so that the card can be interpreted without other nodes' cards."""
-    leaving: bool = False
-    """Set in the last card that a node sends: other nodes treat it as gone."""
-    coordinate: Coordinate | None = None
-    """Network coordinate, to estimate links that are not measured. None in a mesh small enough to measure all."""
-    warning: Annotated[str, sized(0, 256)] = ""
-    """A problem on this node that a user has to solve, as text. Empty if there is none."""
-    draining: bool = False
-    """The node is about to leave: it serves its seats until other nodes take them over, and accepts no new ones."""
-    blocked: Annotated[tuple[WireNodeId, ...], sized(0, 16)] = ()
-    """The nodes whose agents this node can reach, but whose runners' ports recently did not answer. Sorted by id."""
-    parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
-    """The models of which the node stores only some layers. They are not listed in `models`."""
-    engine_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
-    """MLX's own transports that tensor parallelism may use here. They are unencrypted, so they need `--trust-lan`."""
-    transfers: Annotated[tuple[TransferReport, ...], sized(0, 16)] = ()
-    keep_alive_seconds: Annotated[float, finite(0)] = 0.0
-    """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
-    pinned: Annotated[tuple[WireModelId, ...], sized(0, 64)] = ()
-    """The pinned models, which no node may evict or unload when idle."""
-    disk_free_bytes: Count | None = None
-    """Disk space available for layers, counting unused stored layers as free. None if unknown."""
-    rank_parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
-    """The partial models of which the node stores only the shards for some ranks of a tensor group."""
-    versions: Annotated[tuple[ModelVersion, ...], sized(0, 64)] = ()
-    """The version of each stored model, to find the newest copy in the mesh. Omits models without a pull time."""
-    main_node_id: ShortText = ""
-    """If this node serves a machine's extra GPU, the id of the main node there. Both share a disk and fail together."""
+    on_battery: bool = False
+    """Whether the machine is on battery power. If so, the node gets no optional work that only adds speed."""
     engines: Annotated[tuple[EngineName, ...], sized(0, 8)] = (DEFAULT_ENGINE,)
     """The engines that the node's runners can use."""
     extras: Annotated[tuple[ShortText, ...], sized(0, 8)] = ()
     """The optional extras of meshinfer that are installed on the node. Some models need one (`ModelCard.extra`)."""
-    uses_mtp: bool = False
-    """Whether the node may use multi-token prediction heads, by its settings."""
+    engine_channels: Annotated[tuple[ChannelKind, ...], sized(0, 4)] = ()
+    """MLX's own transports that tensor parallelism may use here. They are unencrypted, so they need `--trust-lan`."""
     devices: Annotated[tuple[Device, ...], sized(1, MAX_DEVICES + 1)]
     """The CPU and the GPUs on which some engine computes. Read them with `main_device` and `devices_of`."""
-    pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = ()
-    """The node's memory outside its main device, such as other GPUs (`topology.devices`). `seats` lists its use."""
-    disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
-    """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
-    disk_total_bytes: Count = 0
-    """Size of the disk that holds the model store, or 0 if unknown."""
-    disk_read_bytes_per_second: Annotated[float, finite(0)] = 0.0
-    """Rate of parallel reads, like those of MLX's expert cache, from the model store's disk. 0 if not measured."""
-    backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] = ()
-    """The seats of other nodes that this node would take over."""
-    helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = None
-    """The runners that this node keeps loaded only to compute layers of other nodes' prompts (shared prefill).
-
-    Each runner's seat is in `BackupReport.standby`. None if the setting `shared_prefill` is off.
-    """
-    on_battery: bool = False
-    """Whether the machine is on battery power. If so, the node gets no optional work that only adds speed."""
-    request_sizes: Annotated[tuple[RequestSizes, ...], sized(0, MAX_REQUEST_SIZES)] = ()
-    stores_cache: bool = False
-    """Whether the on-disk prefix cache is enabled for both this node and the mesh."""
-    cache_rules: CacheRules = field(default=CacheRules())
-    """The prefix cache's mesh-wide on/off switch and clear times, as far as this node has applied them.
-
-    Blocks pass only between nodes with equal rules, so that cleared blocks cannot come back.
-    """
-    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = ()
-    """The KV cache replicas that the node keeps up to date. Like other counters, these reports are up to 4 s old."""
     device_faults: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = ()
     """For each device that is not used because it has failed: what happened, and what to do."""
-    model_records: ShortText = ""
-    """A digest of the node's replicated records (`wire.model_records`), to detect differences. Empty if none."""
-    takes_copies: bool = False
-    """Whether the node can start and unload extra instances of a language model, which serve parallel requests.
-
-    False if `instances_per_model` is 1.
-    """
-    paused: bool = False
-    """Whether a user has paused the node. It hands over its layers, but stays in the mesh and serves its API."""
-    disk_use: DiskUse | None = None
-    """The node's disk usage by purpose. None until it is counted."""
     gpu_interruptions: Count = 0
     """How often macOS recently interrupted the node's GPU.
 
     Each interruption halves the prefill chunk size of the instances that use this node.
     """
-    idle_ram_bytes: Count = 0
-    """On a node with a discrete GPU: the RAM that was available to llama.cpp when the agent started."""
-    prefill_chunk_tokens: Annotated[int, between(1, 65536)] = PREFILL_CHUNK_TOKENS
-    """The node's configured prefill chunk size."""
-    speculates: bool = True
-    """Whether the node's setting `speculative_decoding` is on."""
-    fails_over_to_disk: bool = True
-    """Whether a failover may make this node read experts from disk if memory is short (setting `failover_to_disk`)."""
     idle_gpu_bytes: Count | None = None
     """The VRAM of a GPU that is unused because llama.cpp is not installed.
 
     0: the GPU shares the RAM. None: there is no such GPU.
     """
-    expert_cache_bytes: Count = 0
-    """The GPU memory in which llama.cpp may cache experts that are held in RAM (setting `expert_cache_size`)."""
-    warning_topic: Annotated[str, sized(0, 64)] = ""
-    """The category of `warning`, such as `firewall`, for code that reacts to it (`wire.warning_topics`)."""
-    is_idle: bool = False
-    """Whether the node has had no work for a while. If all nodes are idle, they gossip rarely (`node.dormancy`)."""
-    is_dormant: bool = False
-    """Whether the node gossips its card only rarely, so that its memory figures may be stale."""
-    claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()
-    memory_ceiling_bytes: Count = 0
-    """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
-    pace: Pace = "prompt"
-    group_delays: Annotated[tuple[GroupDelay, ...], sized(0, MAX_GROUP_DELAYS)] = ()
 
     def __post_init__(self) -> None:
         if sum(use.engine == DEFAULT_ENGINE for each in self.devices for use in each.uses) != 1:
@@ -486,35 +409,6 @@ class NodeCard:
         """Whether a GPU of `seat` computes a model wrongly. `model_digest` may be that of the draft model."""
         return any(each.avoids(model_digest) for each in self.gpus_of(placement, seat))
 
-    def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
-        wanted = placement_id, seat_index
-        return next((each for each in self.replicas if (each.placement_id, each.seat_index) == wanted), None)
-
-    @property
-    def machine_id(self) -> str:
-        """An id that all nodes of one machine share: the id of its main node."""
-        return self.main_node_id or self.node_id
-
-    @property
-    def takes_nothing(self) -> bool:
-        """Whether the node is excluded from new placements and from the election of planners."""
-        return self.leaving or self.draining
-
-    @property
-    def order(self) -> tuple[int, int]:
-        """Sort key of one node's cards: newer cards compare greater."""
-        return (self.incarnation, self.version)
-
-    @property
-    def substance(self) -> NodeCard:
-        """The card without its frequently changing fields. A change in this value is gossiped at once.
-
-        It omits counters, load, coordinate, transfers, replicas, request sizes and disk space.
-        """
-        seats = tuple(seat.substance for seat in self.seats)
-        counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}
-        return replace(self, **counters, seats=seats, transfers=(), replicas=(), request_sizes=(), disk_use=None)
-
     @property
     def slowdown(self) -> float:
         """The slowdown of the main device."""
@@ -536,19 +430,31 @@ class NodeCard:
             overload = load + 1 / self.cpu_cores - 1
         return 1 + SLOWDOWN_STEP * max(0, round(overload / SLOWDOWN_STEP))
 
+
+@dataclass(frozen=True, kw_only=True)
+class CardMemory:
+    """A node's memory, and the seats to which it is promised."""
+
+    memory_total_bytes: Count
+    memory_usable_bytes: Count
+    """Memory that all runners together may use: what the machine has available, or the operator's lower limit."""
+    memory_ceiling_bytes: Count = 0
+    """What `memory_usable_bytes` would be if no other program used memory. 0 if that is not larger, or unknown."""
+    memory_promised_bytes: Count
+    """Memory reserved for this node's seats, loaded or not. The rest of `memory_usable_bytes` is free."""
+    runner_overhead_bytes: Count
+    """Memory that a runner uses before it loads a layer (interpreter, libraries)."""
+    pools: Annotated[tuple[MemoryPool, ...], sized(0, MAX_DEVICES)] = ()
+    """The node's memory outside its main device, such as other GPUs (`topology.devices`). `seats` lists its use."""
+    idle_ram_bytes: Count = 0
+    """On a node with a discrete GPU: the RAM that was available to llama.cpp when the agent started."""
+    seats: Annotated[tuple[SeatReport, ...], sized(0, 64)] = ()
+    placements: Annotated[tuple[Placement, ...], sized(0, 64)] = ()
+    """The full placement of each entry in `seats`, so that the card can be interpreted without other nodes' cards."""
+
     @property
     def memory_free_bytes(self) -> int:
         return max(0, self.memory_usable_bytes - self.memory_promised_bytes)
-
-    @property
-    def gpus_in_use(self) -> set[str]:
-        """The GPUs on which this node has offloaded layers.
-
-        Layers that are loaded only in case of a failover count too, although no memory is reserved for them.
-        """
-        own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
-        standbys = (each.standby for each in (*self.backups, *(self.helps or ())) if each.standby)
-        return {gpu.device_id for seat in (*own, *standbys) for gpu in seat.offload.gpus}
 
     def usable_bytes(self, pool: str) -> int:
         """Memory that all runners together may use in a pool. 0 if the node has no such pool."""
@@ -563,12 +469,153 @@ class NodeCard:
         promised = sum(size for seat in self.seats for each, size in seat.pool_bytes if each == pool)
         return max(0, self.usable_bytes(pool) - promised)
 
+
+@dataclass(frozen=True, kw_only=True)
+class CardFiles:
+    """The models that a node stores, and its disk."""
+
+    models: Annotated[tuple[HeldModel, ...], sized(0, 64)] = ()
+    """The complete models in the node's store.
+
+    Gossip carries at most 64 in this field, and the rest in `Announcement.more_models`.
+    """
+    parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
+    """The models of which the node stores only some layers. They are not listed in `models`."""
+    rank_parts: Annotated[tuple[HeldPart, ...], sized(0, 64)] = ()
+    """The partial models of which the node stores only the shards for some ranks of a tensor group."""
+    versions: Annotated[tuple[ModelVersion, ...], sized(0, 64)] = ()
+    """The version of each stored model, to find the newest copy in the mesh. Omits models without a pull time."""
+    transfers: Annotated[tuple[TransferReport, ...], sized(0, 16)] = ()
+    model_records: ShortText = ""
+    """A digest of the node's replicated records (`wire.model_records`), to detect differences. Empty if none."""
+    disk_total_bytes: Count = 0
+    """Size of the disk that holds the model store, or 0 if unknown."""
+    disk_free_bytes: Count | None = None
+    """Disk space available for layers, counting unused stored layers as free. None if unknown."""
+    disk_use: DiskUse | None = None
+    """The node's disk usage by purpose. None until it is counted."""
+    disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
+    """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
+    disk_read_bytes_per_second: Annotated[float, finite(0)] = 0.0
+    """Rate of parallel reads, like those of MLX's expert cache, from the model store's disk. 0 if not measured."""
+
     def part_bytes(self, digests: Collection[str]) -> int:
         """The disk space taken by the layers that this node stores of the models in `digests`."""
         # Count each model once: each of its entries reports the size of its whole directory.
         return sum(
             {it.digest: it.file_bytes for it in (*self.rank_parts, *self.parts) if it.digest in digests}.values()
         )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CardSettings:
+    """A node's settings that planners must know."""
+
+    prefill_chunk_tokens: Annotated[int, between(1, 65536)] = PREFILL_CHUNK_TOKENS
+    """The node's configured prefill chunk size."""
+    speculates: bool = True
+    """Whether the node's setting `speculative_decoding` is on."""
+    uses_mtp: bool = False
+    """Whether the node may use multi-token prediction heads, by its settings."""
+    expert_cache_bytes: Count = 0
+    """The GPU memory in which llama.cpp may cache experts that are held in RAM (setting `expert_cache_size`)."""
+    fails_over_to_disk: bool = True
+    """Whether a failover may make this node read experts from disk if memory is short (setting `failover_to_disk`)."""
+    takes_copies: bool = False
+    """Whether the node can start and unload extra instances of a language model, which serve parallel requests.
+
+    False if `instances_per_model` is 1.
+    """
+    keep_alive_seconds: Annotated[float, finite(0)] = 0.0
+    """Models that this node helps to serve are unloaded after this time without requests. 0: never."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CardDemand:
+    """What a node's users want, and what their requests have shown."""
+
+    pinned: Annotated[tuple[WireModelId, ...], sized(0, 64)] = ()
+    """The pinned models, which no node may evict or unload when idle."""
+    claims: Annotated[tuple[MemoryClaim, ...], sized(0, MAX_CLAIMS)] = ()
+    request_sizes: Annotated[tuple[RequestSizes, ...], sized(0, MAX_REQUEST_SIZES)] = ()
+    group_delays: Annotated[tuple[GroupDelay, ...], sized(0, MAX_GROUP_DELAYS)] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
+class CardBackups:
+    """What a node keeps ready for other nodes' seats."""
+
+    backups: Annotated[tuple[BackupReport, ...], sized(0, 64)] = ()
+    """The seats of other nodes that this node would take over."""
+    helps: Annotated[tuple[BackupReport, ...], sized(0, 8)] | None = None
+    """The runners that this node keeps loaded only to compute layers of other nodes' prompts (shared prefill).
+
+    Each runner's seat is in `BackupReport.standby`. None if the setting `shared_prefill` is off.
+    """
+    replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = ()
+    """The KV cache replicas that the node keeps up to date. Like other counters, these reports are up to 4 s old."""
+    stores_cache: bool = False
+    """Whether the on-disk prefix cache is enabled for both this node and the mesh."""
+    cache_rules: CacheRules = field(default=CacheRules())
+    """The prefix cache's mesh-wide on/off switch and clear times, as far as this node has applied them.
+
+    Blocks pass only between nodes with equal rules, so that cleared blocks cannot come back.
+    """
+
+    def replica_of(self, placement_id: str, seat_index: int) -> ReplicaReport | None:
+        wanted = placement_id, seat_index
+        return next((each for each in self.replicas if (each.placement_id, each.seat_index) == wanted), None)
+
+
+@dataclass(frozen=True, kw_only=True)
+class CardLiveness:
+    """Whether a node takes part, and how well."""
+
+    leaving: bool = False
+    """Set in the last card that a node sends: other nodes treat it as gone."""
+    draining: bool = False
+    """The node is about to leave: it serves its seats until other nodes take them over, and accepts no new ones."""
+    paused: bool = False
+    """Whether a user has paused the node. It hands over its layers, but stays in the mesh and serves its API."""
+    is_idle: bool = False
+    """Whether the node has had no work for a while. If all nodes are idle, they gossip rarely (`node.dormancy`)."""
+    is_dormant: bool = False
+    """Whether the node gossips its card only rarely, so that its memory figures may be stale."""
+    pace: Pace = "prompt"
+    warning: Annotated[str, sized(0, 256)] = ""
+    """A problem on this node that a user has to solve, as text. Empty if there is none."""
+    warning_topic: Annotated[str, sized(0, 64)] = ""
+    """The category of `warning`, such as `firewall`, for code that reacts to it (`wire.warning_topics`)."""
+
+    @property
+    def takes_nothing(self) -> bool:
+        """Whether the node is excluded from new placements and from the election of planners."""
+        return self.leaving or self.draining
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeCard(CardIdentity, CardDevices, CardMemory, CardFiles, CardSettings, CardDemand, CardBackups, CardLiveness):
+    """Everything that a node publishes about itself, except its links. Each base class is one group of fields."""
+
+    @property
+    def substance(self) -> NodeCard:
+        """The card without its frequently changing fields. A change in this value is gossiped at once.
+
+        It omits counters, load, coordinate, transfers, replicas, request sizes and disk space.
+        """
+        seats = tuple(seat.substance for seat in self.seats)
+        counters = {"incarnation": 0, "version": 0, "load": 0.0, "coordinate": None, "disk_free_bytes": None}
+        return replace(self, **counters, seats=seats, transfers=(), replicas=(), request_sizes=(), disk_use=None)
+
+    @property
+    def gpus_in_use(self) -> set[str]:
+        """The GPUs on which this node has offloaded layers.
+
+        Layers that are loaded only in case of a failover count too, although no memory is reserved for them.
+        """
+        own = (seat for each in self.placements for seat in each.seats if seat.node_id == self.node_id)
+        standbys = (each.standby for each in (*self.backups, *(self.helps or ())) if each.standby)
+        return {gpu.device_id for seat in (*own, *standbys) for gpu in seat.offload.gpus}
 
     def disk_free_with(self, placements: Iterable[Placement]) -> int | None:
         """Estimate `disk_free_bytes` if the node served only `placements`.
