@@ -23,6 +23,7 @@ jobs:
         with:
           python-version-file: .python-version
       - run: ./scripts/check-wheels
+      - run: ./scripts/check-llama
       - run: ./scripts/audit
 
   wheels:

@@ -4,7 +4,7 @@ A later release's installer runs this release's `state`, `stop`, `start` and `re
 steps' output and exit codes, must not change.
 
     restore LIB   installs the extras of a replaced environment, whose `lib` directory is LIB
-    gpu           adds a prebuilt llama.cpp if this machine has an AMD or Intel GPU
+    gpu           adds a prebuilt llama.cpp if this machine has an AMD, Intel or NVIDIA GPU
     kernels       compiles the CPU kernels of an installed llama.cpp, and downloads nothing
     running       exits with 0 if the agent runs
     apply         restarts an outdated agent if it is idle, or prints how to restart it

@@ -69,7 +69,7 @@ GAMING_PC = nvidia_pc(581.1, 8.9, 13)
         (BuildHost("win32", has_gpu=True, has_vulkan=True, has_rocm=True), ["vulkan", "hip-radeon", "cpu"]),
         (BuildHost("linux", runs_wheels=False), [""]),
         (GAMING_PC, ["cu130", "vulkan", "cpu"]),
-        (nvidia_pc(581.1, 8.9, system="win32"), ["vulkan", "cpu"]),
+        (nvidia_pc(581.1, 8.9, system="win32"), ["", "vulkan", "cpu"]),
         (nvidia_pc(581.1, 6.1, 12, 13), ["cu124", "vulkan", "cpu"]),
         (nvidia_pc(535.0, 8.6, 12), ["cu121", "vulkan", "cpu"]),
         (nvidia_pc(600.0, 12.0, 11), ["", "vulkan", "cpu"]),
@@ -356,14 +356,16 @@ def test_prebuilt_compiles_nothing(index: Index, vnni_target: Path, installed, m
         (AMD, True, "at_first_kernel = 132", [], "GPU is not used"),
         (AMD, False, "", [], "GPU is not used"),
         (AMD, True, "", [LlamaBackend.ROCM], ""),
-        (NVIDIA, True, "", [], ""),
+        (NVIDIA, True, "", [], "built for vulkan"),
+        ("a server's display", True, "", [], ""),
     ],
 )
-def test_the_installer_adds_only_a_working_wheel_for_amd_or_intel(
+def test_the_installer_adds_only_a_working_wheel_for_a_gpu(
     index: Index, installed, tmp_path, monkeypatch, capsys, vendor, has_vulkan, first, before, said
 ):
     index.add("vulkan", "vulkan", first=first), index.add("cpu")
     installed += before
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     monkeypatch.setattr(install, "display_vendors", lambda: {vendor})
     monkeypatch.setattr(install, "this_machine", lambda: BuildHost("linux", has_gpu=True, has_vulkan=has_vulkan))
     install.provide_for_gpu(tmp_path, index.url)

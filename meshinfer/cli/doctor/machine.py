@@ -170,16 +170,19 @@ def devices(home: Path) -> list[Finding]:
 
 
 def llama_devices(home: Path) -> list[Finding]:
-    """Findings for the devices on which llama.cpp would compute. Empty if this node does not offer that engine."""
-    from meshinfer.cli.engine.install import lacks_mtmd  # noqa: PLC0415
+    """Findings for the devices on which llama.cpp would compute. Also names a faster build for an NVIDIA GPU."""
+    from meshinfer.cli.engine.install import faster_build, lacks_mtmd  # noqa: PLC0415
     from meshinfer.machine.device_choice import choose_devices, with_reserved_memory  # noqa: PLC0415
     from meshinfer.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
 
     here = settings(home)[0]
-    if LLAMA_ENGINE not in here.offered_engines(installed_extras()):
+    if LLAMA_ENGINE not in here.offered_engines((LLAMA_ENGINE,)):
         return []
-    found, warning = trio.run(find_devices)
+    found, warning = trio.run(find_devices) if LLAMA_ENGINE in installed_extras() else ((), None)
     findings = [Finding("llama.cpp", warning.what, warning.do, "notice" if found else "bad")] if warning else []
+    wants_gpu = "none" not in here.gpus and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1")
+    if wants_gpu and (faster := faster_build(home, {each.backend for each in found})):
+        findings.append(Finding("llama.cpp", faster.what, faster.do, "notice"))
     if lacks_mtmd():
         findings.append(
             Finding("llama.cpp", "this build cannot read images", "run `meshinfer engine install`", "notice")

@@ -1,14 +1,15 @@
 """Installs the best build of llama.cpp that works on this machine.
 
-The candidates are tried in this order: a prebuilt GPU wheel, compiling for the GPU, the prebuilt CPU wheel, compiling
-for the CPU, and the Vulkan wheel run on the CPU. The installed build is replaced only after the new one has passed a
-trial run.
+The candidates are tried in this order: a CUDA wheel, the CUDA backend of llama.cpp's own release, another GPU wheel,
+compiling for the GPU, the prebuilt CPU wheel, compiling for the CPU, and the Vulkan wheel run on the CPU. The installed
+build is replaced only after the new one has passed a trial run.
 """
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from importlib import metadata
 from pathlib import Path
@@ -17,14 +18,15 @@ from typing import NamedTuple
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.units import format_wait
 from meshinfer.cli.configuration.settings_file import settings_of
-from meshinfer.cli.engine import wheels
+from meshinfer.cli.engine import release, wheels
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
 from meshinfer.machine.verdicts import Verdicts
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
 from meshinfer.models.progress import Progress
+from meshinfer.system.files import temporary_directory
 from meshinfer.system.hardware.power import blocking_sleep_assertion
-from meshinfer.system.host import AMD, INTEL, display_vendors
+from meshinfer.system.host import AMD, INTEL, NVIDIA, display_vendors
 from meshinfer.system.installer import free_libraries, install_packages
 from meshinfer.system.native.c_runtime import runtime_advice
 from meshinfer.system.native.llama_binding import vnni_library
@@ -41,6 +43,7 @@ from meshinfer.system.native.llama_builds import (
     this_machine,
     tool_advice,
 )
+from meshinfer.system.native.llama_release import ReleaseBackend
 
 REQUIREMENTS = ("diskcache>=5.6.1",)
 """The packages that llama-cpp-python imports in addition to meshinfer's own requirements."""
@@ -85,13 +88,17 @@ def install_llama(
     ways = [
         way
         for way in _ways(builds, machine, is_chosen=backend is not None)
-        if (way.needs_gpu or not only_for_gpu) and (way.folder or may_compile or wheels.compiled_wheel(way.backend))
+        if (way.needs_gpu or not only_for_gpu) and (may_compile or way.is_prebuilt())
     ]
     if ways:
         install_requirements()
-    with blocking_sleep_assertion() if ways and settings_of(home).stay_awake else nullcontext():
-        found = _first_working(ways, "" if compiles else index or wheels.INDEX)
-    if found is None:
+    with (
+        blocking_sleep_assertion() if ways and settings_of(home).stay_awake else nullcontext(),
+        temporary_directory(parent=wheels.cache_folder("trials")) as scratch,
+    ):
+        found = _Search(machine, "" if compiles else index or wheels.INDEX, scratch).first_working(ways)
+        installed = install_wheel(found) if found else None
+    if installed is None:
         if present is not None and present in backends:
             if may_compile:
                 _add_vnni()
@@ -102,11 +109,10 @@ def install_llama(
                 do=runtime_advice() or "run `meshinfer engine install`, which compiles it if necessary",
             )
         raise MeshinferError("llama.cpp could not be installed, for the reasons above", do=_remedy(backends[-1]))
-    installed = install_wheel(found)
     if may_compile:
         _add_vnni()
     if installed is LlamaBackend.CPU and backend is None and machine.has_gpu:
-        advice = driver_advice()
+        advice = driver_advice(machine)
         err.print(
             f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
         )
@@ -114,12 +120,12 @@ def install_llama(
 
 
 def provide_for_gpu(home: Path, index: str = "") -> None:
-    """Add a prebuilt llama.cpp if this machine has an AMD or Intel GPU, which MLX cannot use. A failure is only reported."""
-    has_gpu = not {AMD, INTEL}.isdisjoint(display_vendors() or ())
+    """Add a prebuilt llama.cpp if this machine has an AMD, Intel or NVIDIA GPU. A failure is only reported."""
+    machine, backend, vendors = this_machine(), LlamaBackend.CPU, set(display_vendors() or ())
+    has_nvidia = (machine.nvidia_gpus or NVIDIA in vendors) and os.environ.get("CUDA_VISIBLE_DEVICES") != ""
     # Leave an installed GPU build alone, because the user may have chosen it.
-    if not has_gpu or installed_backend() not in (None, LlamaBackend.CPU):
+    if not (has_nvidia or vendors & {AMD, INTEL}) or installed_backend() not in (None, LlamaBackend.CPU):
         return
-    machine, backend = this_machine(), LlamaBackend.CPU
     if len(builds_for(machine)) > 1:  # there is a GPU build besides the CPU build
         err.print("Installing llama.cpp for this machine's GPU")
         try:
@@ -128,10 +134,23 @@ def provide_for_gpu(home: Path, index: str = "") -> None:
             why = error.what if isinstance(error, MeshinferError) else error
             err.print(printable(f"Going on without it: {why}."), markup=False, soft_wrap=True)
     if backend is LlamaBackend.CPU:
-        advice = f"With {driver_advice()}, `meshinfer engine install` adds llama.cpp for it."
-        err.print(f"The AMD or Intel GPU is not used. {advice}", soft_wrap=True)
+        advice = f"With {driver_advice(machine)}, `meshinfer engine install` tries again."
+        err.print(f"The GPU is not used by llama.cpp. {advice}", soft_wrap=True)
     else:
         err.print(f"llama.cpp is installed, built for {backend}.")
+
+
+def faster_build(home: Path, backends: Collection[str]) -> MeshinferError | None:
+    """Advice for an NVIDIA GPU that llama.cpp does not use with CUDA. `backends` are those of the devices that it finds."""
+    machine = this_machine()
+    has_failed = any(each.failure and each.device.backend == "CUDA" for each in DeviceTrials(home).all())
+    if not machine.nvidia_gpus or "CUDA" in backends or has_failed:
+        return None
+    build, name = build_of(LlamaBackend.CUDA, machine), machine.nvidia_gpus[0].name
+    do = "run `meshinfer engine install`"
+    if not build.from_release:  # the index may lack its CUDA wheels, and Vulkan's would win over compiling
+        do += " with `--backend cuda`. Without a wheel for this system, that needs NVIDIA's CUDA toolkit"
+    return MeshinferError(f"{name} would probably be faster with llama.cpp's CUDA build", do=do)
 
 
 def _add_vnni() -> None:
@@ -237,40 +256,79 @@ def install_wheel(wheel: Path) -> LlamaBackend:
 class _Way(NamedTuple):
     backend: LlamaBackend
     folder: str
-    """The folder of the wheel index to download from. Empty means compiling from source."""
+    """The folder of the wheel index to download from. Empty means compiling from source, or `added`."""
     needs_gpu: bool
+    added: ReleaseBackend | None = None
+    """A backend of llama.cpp's release, which is added to a wheel for the CPU."""
+
+    @property
+    def downloads(self) -> bool:
+        return bool(self.folder or self.added)
+
+    def is_prebuilt(self) -> bool:
+        return self.downloads or wheels.compiled_wheel(self.backend) is not None
 
 
 def _ways(builds: Sequence[LlamaBuild], machine: BuildHost, *, is_chosen: bool) -> list[_Way]:
     """List the downloads and compilations that could provide one of `builds`, in order of preference."""
-    ways = [
-        _Way(build.backend, folder, _needs_gpu(build.backend, is_chosen=is_chosen))
-        for build in builds
-        for folder in dict.fromkeys((build.folder, *build.older_folders, ""))
-    ]
-    ways.sort(key=lambda way: (way.backend is LlamaBackend.CPU, not way.folder))
+    ways = list[_Way]()
+    for build in builds:
+        needs_gpu = _needs_gpu(build.backend, is_chosen=is_chosen)
+        ways += [
+            _Way(build.backend, each, needs_gpu) for each in dict.fromkeys((build.folder, *build.older_folders, ""))
+        ]
+        ways += [_Way(build.backend, "", needs_gpu, added) for added in build.from_release]
+    ways.sort(key=lambda way: (way.backend is LlamaBackend.CPU, not way.downloads))
     if ways and ways[-1].backend is LlamaBackend.CPU and machine.has_vulkan and machine.runs_wheels:
         # Fall back to the Vulkan wheel, which also runs on the CPU: Windows' CPU wheel crashes on common processors.
         ways.append(_Way(LlamaBackend.VULKAN, LlamaBackend.VULKAN.value, needs_gpu=False))
     return ways
 
 
-def _first_working(ways: Sequence[_Way], index: str) -> Path | None:
-    """Return the first wheel that passes its trial, and print why each earlier candidate failed."""
-    for way in ways:
-        if way.folder and not index:
-            continue
+class _Search:
+    """Tries ways to get a wheel, each at most once. An empty `index` allows no downloads."""
+
+    def __init__(self, machine: BuildHost, index: str, scratch: Path) -> None:
+        self._machine, self._index, self._scratch = machine, index, scratch
+        self._is_index_reachable = True
+        self._results: dict[_Way, Path | None] = {}
+
+    def first_working(self, ways: Sequence[_Way]) -> Path | None:
+        """Return the first wheel that passes its trial, and print why each earlier candidate failed."""
+        for way in ways:
+            if way not in self._results:
+                self._results[way] = self._tried(way)
+            if wheel := self._results[way]:
+                return wheel
+        return None
+
+    def _tried(self, way: _Way) -> Path | None:
+        if (way.downloads and not self._index) or (way.folder and not self._is_index_reachable):
+            return None
         try:
-            wheel = _fetched(index, way.folder) if way.folder else _compiled(way.backend)
+            if way.added:
+                wheel = self._with_backend(way.added)
+            else:
+                wheel = _fetched(self._index, way.folder) if way.folder else _compiled(way.backend)
             wheels.try_wheel(wheel, needs_gpu=way.needs_gpu)
         except (MeshinferError, OSError) as error:
             why = error.what if isinstance(error, MeshinferError) else str(error)
             what = f"No {way.backend} wheel" if way.folder else f"No {way.backend} build"
+            if way.added:
+                what = f"No CUDA {way.added.major} backend from llama.cpp's release"
             err.print(printable(f"{what}: {why}."), markup=False, soft_wrap=True)
-            index = "" if isinstance(error, PeerLost) else index
-        else:
-            return wheel
-    return None
+            if way.folder and isinstance(error, PeerLost):
+                self._is_index_reachable = False
+            return None
+        return wheel
+
+    def _with_backend(self, backend: ReleaseBackend) -> Path:
+        for_cpu = _ways([build_of(LlamaBackend.CPU, self._machine)], self._machine, is_chosen=True)
+        if not (wheel := self.first_working([way for way in for_cpu if way.is_prebuilt()])):
+            raise MeshinferError("it needs a wheel for the CPU")
+        with bars() as show:
+            archives = [release.fetch_archive(self._index, archive, show) for archive in backend.archives]
+        return release.with_backend(wheel, archives, self._scratch)
 
 
 def _fetched(index: str, folder: str) -> Path:

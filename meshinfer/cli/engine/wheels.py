@@ -5,6 +5,7 @@ Wheels stay in the cache directory, so another environment on this machine neith
 
 from __future__ import annotations
 
+import os
 import platform
 import re
 import shutil
@@ -49,6 +50,7 @@ from meshinfer.system.native.llama_builds import (
     cmake_options,
     missing_tool,
 )
+from meshinfer.system.native.llama_release import ADDED_LIBRARY
 from meshinfer.system.processes import last_line, run_tool, start_child, wait_watched, without_secrets
 from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
 from meshinfer.wire.found_devices import FoundDevice
@@ -86,12 +88,19 @@ import llama_cpp as library
 library.llama_backend_init()
 print(library.llama_print_system_info().decode())
 """
+_LOAD_ADDED = f"""
+import ctypes, pathlib
+for path in pathlib.Path(library.__file__).with_name("lib").glob("*{ADDED_LIBRARY}.*"):
+    ctypes.CDLL(str(path), winmode=0)
+"""
+"""Shows why an added backend does not load. An engine would go on without it."""
 _FLAGS = {"AVX": "avx", "AVX2": "avx2", "AVX512": "avx512f", "AVX_VNNI": "avx_vnni", "AVX512_VNNI": "avx512_vnni",
           "AVX512_BF16": "avx512_bf16", "AMX_INT8": "amx_int8", "DOTPROD": "asimddp", "MATMUL_INT8": "i8mm", "SVE": "sve"}  # fmt: skip
 """Maps ggml's names of instruction sets to Linux's CPU flags."""
 
 
-def _directory(name: str) -> Path:
+def cache_folder(name: str) -> Path:
+    """A folder in the cache directory for the pinned version's files."""
     directory = cache_directory() / f"{LLAMA_PACKAGE}-{LLAMA_VERSION}" / name
     directory.mkdir(parents=True, exist_ok=True)
     return directory
@@ -141,7 +150,7 @@ def fetch_wheel(
         if wheel := _cached(Path(index, folder)):
             return wheel
         raise MeshinferError("the kit has none")
-    directory = _directory(f"{folder}-{_short_digest(index)}")
+    directory = cache_folder(f"{folder}-{_short_digest(index)}")
     with filelock.FileLock(directory / "lock"):
         if wheel := _cached(directory):
             return wheel
@@ -231,7 +240,7 @@ def _build_directory(backend: LlamaBackend) -> Path:
         # Key the cache on the compiler's mtime, so that a toolkit update forces a rebuild. A build needs the runtime
         # libraries of the toolkit that compiled it.
         facts += (Path(compiler).stat().st_mtime,)
-    return _directory(f"{backend}-compiled-{_short_digest(repr(facts))}")
+    return cache_folder(f"{backend}-compiled-{_short_digest(repr(facts))}")
 
 
 def build_wheel(backend: LlamaBackend, report: OnProgress = lambda _done, _total: None) -> Path:
@@ -290,7 +299,7 @@ def add_vnni_library(target: Path, report: OnProgress) -> None:
     Raises:
         MeshinferError: a tool is missing, the build fails, or the library fails its trial.
     """
-    directory = _directory(f"vnni-compiled-{_short_digest(repr(platform.libc_ver()))}")
+    directory = cache_folder(f"vnni-compiled-{_short_digest(repr(platform.libc_ver()))}")
     with zipfile.ZipFile(_build(LlamaBackend.CPU, directory, report, is_vnni=True)) as archive:
         write_atomically(target, archive.read(_VNNI_LIBRARY))
     try:
@@ -335,7 +344,7 @@ def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
     Raises:
         MeshinferError: it does not load, needs another processor, or has no working GPU although `needs_gpu` is set.
     """
-    with temporary_directory(parent=_directory("trials")) as scratch:
+    with temporary_directory(parent=cache_folder("trials")) as scratch:
         try:
             with zipfile.ZipFile(wheel) as archive:
                 archive.extractall(scratch, [name for name in archive.namelist() if not name.startswith("lib/")])
@@ -346,7 +355,7 @@ def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
 
 def try_library(directory: str = "", *, needs_gpu: bool) -> None:
     """Test the llama-cpp-python package in `directory`, or the installed package. Raises as `try_wheel` does."""
-    environment, features, flags = _environment(directory), build_features(directory), cpu_flags()
+    environment, features, flags = _environment(directory), build_features(directory, with_gpu=needs_gpu), cpu_flags()
     if flags and (lacking := [name for name, flag in _FLAGS.items() if name in features and flag not in flags]):
         raise MeshinferError(f"it needs a processor with {', '.join(lacking)}")
     found = msgspec.json.decode(
@@ -357,11 +366,12 @@ def try_library(directory: str = "", *, needs_gpu: bool) -> None:
 
 
 def _environment(directory: str = "") -> dict[str, str]:
-    changes = binding_variables() | ({"PYTHONPATH": directory} if directory else {})
+    paths = os.pathsep.join(filter(None, (directory, os.environ.get("PYTHONPATH"))))
+    changes = binding_variables() | {"PYTHONPATH": paths}
     return {name: value for name, value in (without_secrets() | changes).items() if value or name not in changes}
 
 
-def build_features(directory: str = "") -> set[str]:
+def build_features(directory: str = "", *, with_gpu: bool = False) -> set[str]:
     """The ggml features, such as AVX2, of the llama.cpp build in `directory` (default: the installed build).
 
     Raises:
@@ -369,7 +379,9 @@ def build_features(directory: str = "") -> set[str]:
     """
     prepare_c_runtime()  # disables crash dialogs, a setting that the subprocess inherits
     try:
-        done = run_tool([sys.executable, "-P", "-c", _TRIAL], _LOAD_SECONDS, env=_environment(directory))
+        done = run_tool(
+            [sys.executable, "-P", "-c", _TRIAL + _LOAD_ADDED * with_gpu], _LOAD_SECONDS, env=_environment(directory)
+        )
     except TimeoutError as error:
         raise MeshinferError("its library hangs when it is loaded") from error
     if done.returncode != 0:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import importlib
 import logging
+import os
 import re
 from collections import deque
 from collections.abc import Generator
@@ -20,7 +21,8 @@ from typing import Any
 
 from meshinfer.base.errors import EngineFault, MeshinferError, MissingExtra, OutOfMemory
 from meshinfer.models.engine_crashes import is_interruption
-from meshinfer.system.native.llama_binding import import_binding
+from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
+from meshinfer.system.native.llama_binding import added_backend, import_binding
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +95,10 @@ def load_mtmd() -> Any:
 def start_backends() -> None:
     """Start llama.cpp and find its devices. Call this before a model is loaded."""
     lc.llama_backend_init()
+    is_wanted = os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1") and not os.environ.get(BACKEND_VARIABLE)
+    if is_wanted and (path := added_backend()):
+        # Without NVIDIA's driver this fails, and ggml logs why. The other devices still work.
+        ggml_function("ggml_backend_load", ctypes.c_void_p, ctypes.c_char_p)(os.fsencode(path))
 
 
 @contextmanager

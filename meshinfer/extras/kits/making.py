@@ -28,7 +28,14 @@ from meshinfer.cli.installed_wheels import pack
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
 from meshinfer.extras.kits import pythons
-from meshinfer.extras.kits.packages import LLAMA_CUDA_FOLDER, KitDownload, llama_wheel, provide_tools, resolve
+from meshinfer.extras.kits.packages import (
+    LLAMA_CUDA_FOLDER,
+    KitDownload,
+    llama_archive,
+    llama_wheel,
+    provide_tools,
+    resolve,
+)
 from meshinfer.extras.kits.systems import MACOS, WINDOWS, KitSystem
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.progress import Progress
@@ -45,6 +52,7 @@ from meshinfer.system.kit.contents import (
     publish_kit,
 )
 from meshinfer.system.kit.installation import this_system
+from meshinfer.system.native import llama_release
 from meshinfer.system.native.kernel_compiler import CROSS_COMPILERS
 from meshinfer.system.processes import module_command, run_tool
 
@@ -54,6 +62,7 @@ _OWN_BYTES = 20 * MIB
 _PYTHON_BYTES = 30 * MIB
 """Estimated size of one system's Python. The real sizes range from 14 to 56 MB."""
 _CONNECTIONS = 6
+_LLAMA_WHEEL = f"{LLAMA_PACKAGE.replace('-', '_')}-{LLAMA_VERSION}"
 
 
 @dataclass
@@ -106,10 +115,13 @@ def _add_llama(plan: KitPlan, index: str, earlier: Sequence[Path]) -> None:
                     # Print the error, but do not record it in the kit, because a mirror's address may contain a token.
                     is_reachable = not isinstance(error, PeerLost)
                     err.print(printable(f"llama.cpp's index: {error.what}."), style="dim", markup=False, soft_wrap=True)
-                if found := found or _earlier_llama(earlier, system, folder):
+                if found := found or _earlier_llama(earlier, system, folder, _LLAMA_WHEEL):
                     plan.downloads[system].append(found)
                 else:
                     missing.append(folder)
+            if LLAMA_CUDA_FOLDER in missing and (archives := _cuda_backends(client, index, system, earlier)):
+                plan.downloads[system] += archives
+                missing.remove(LLAMA_CUDA_FOLDER)
             if not plan.has_llama(system) and system.name == this_system() and (backend := installed_backend()):
                 plan.installed[system].append(LLAMA_PACKAGE)
                 missing = [folder for folder in missing if folder != backend]
@@ -120,8 +132,23 @@ def _add_llama(plan: KitPlan, index: str, earlier: Sequence[Path]) -> None:
                 plan.lacks.append((system.name, f"{loss}. {remedy}. {INDEX_VARIABLE} can name another index."))
 
 
-def _earlier_llama(kits: Sequence[Path], system: KitSystem, folder: str) -> KitDownload | None:
-    prefix = f"{SOFTWARE}/llama/{folder}/{LLAMA_PACKAGE.replace('-', '_')}-{LLAMA_VERSION}"
+def _cuda_backends(client: httpx.Client, index: str, system: KitSystem, earlier: Sequence[Path]) -> list[KitDownload]:
+    """The archives of every complete CUDA backend of llama.cpp's own release, because the laptops' drivers are unknown."""
+    found = list[KitDownload]()
+    for backend in llama_release.BACKENDS:
+        if backend.system == ("win32" if system is WINDOWS else system.name):
+            try:
+                found += [
+                    _earlier_llama(earlier, system, llama_release.TAG, each.name) or llama_archive(client, index, each)
+                    for each in backend.archives
+                ]
+            except MeshinferError as error:
+                err.print(printable(f"llama.cpp's release: {error.what}."), style="dim", markup=False, soft_wrap=True)
+    return found
+
+
+def _earlier_llama(kits: Sequence[Path], system: KitSystem, folder: str, name: str) -> KitDownload | None:
+    prefix = f"{SOFTWARE}/llama/{folder}/{name}"
     for directory in kits:
         for file in contents.files if (contents := kit_in(directory)) else ():
             if system.name in file.systems and file.path.startswith(prefix) and file.is_in(directory):

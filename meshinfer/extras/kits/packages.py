@@ -18,6 +18,7 @@ import httpx
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import digest_hex
+from meshinfer.cli.engine.release import archive_url
 from meshinfer.cli.engine.wheels import index_errors, wheel_urls
 from meshinfer.extras.kits.systems import MACOS, PYTHON_VERSION, UV_VARIABLES, KitSystem
 from meshinfer.models.formats.extras import VLM, VLM_PACKAGE
@@ -26,6 +27,7 @@ from meshinfer.system.hardware.nvidia import LEAST_DRIVERS
 from meshinfer.system.installer import install_packages
 from meshinfer.system.kit.contents import CUDA, KitRole
 from meshinfer.system.locked_install import LOCK, uv_environment
+from meshinfer.system.native.llama_release import TAG, ReleaseArchive
 from meshinfer.system.processes import SECRET_VARIABLES, run_tool
 
 LLAMA_CUDA_FOLDER = "cu130"
@@ -158,6 +160,13 @@ def llama_wheel(client: httpx.Client, index: str, system: KitSystem, folder: str
     size_bytes = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
     digests = frozenset(re.findall(r"^sha256=(\w+)", fragment))
     return KitDownload(url, CUDA if folder == LLAMA_CUDA_FOLDER else "llama", size_bytes, digests, f"llama/{folder}")
+
+
+def llama_archive(client: httpx.Client, index: str, archive: ReleaseArchive) -> KitDownload:
+    """Find an archive of llama.cpp's own release. Raises as `llama_wheel` does."""
+    with index_errors(url := archive_url(index, archive)):
+        client.head(url).raise_for_status()
+    return KitDownload(url, CUDA, archive.size_bytes, frozenset([archive.sha256]), f"llama/{TAG}")
 
 
 def _offline(what: str) -> PeerLost:

@@ -55,15 +55,18 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
         raise Refused("a library does not load (see above)")
 
 
-def _provide_cuda(source: KitSource, wheels: Sequence[KitFile], scratch: Path) -> None:
-    """Install MLX's CUDA build if there is an NVIDIA GPU. Its wheels are large, so only such a laptop copies them."""
+def _provide_cuda(source: KitSource, files: Sequence[KitFile], scratch: Path) -> None:
+    """Copy the files for CUDA if there is an NVIDIA GPU, and install MLX's build. Other laptops skip these large files."""
     with suppress(nvidia.NoDriver):
-        if nvidia.cuda_build() or not nvidia.list_gpus() or nvidia.CPU in settings_of(None).gpus:
+        if not nvidia.list_gpus() or nvidia.CPU in settings_of(None).gpus:
             return
-        if not wheels:
+        has_mlx = bool(nvidia.cuda_build())
+        if wanted := [each for each in files if not has_mlx or each.path.startswith(f"{SOFTWARE}/llama/")]:
+            with copying_bar("copying the builds for CUDA") as report:
+                source.copy(wanted, scratch, report)
+        if has_mlx:
+            return
+        if not files:
             warn("MLX does not use the NVIDIA GPU, because the kit was made without `--extra cuda`.")
-            return
-        with copying_bar("copying MLX's CUDA build") as report:
-            source.copy(wheels, scratch, report)
-        if run_tool(module_command("meshinfer.engine.mlx.machine.cuda"), stderr=None).returncode:
+        elif run_tool(module_command("meshinfer.engine.mlx.machine.cuda"), stderr=None).returncode:
             warn("Going on without MLX's CUDA build.")

@@ -254,7 +254,7 @@ def _confirm(
     table.add_row("in all", format_bytes(total_bytes), "the systems share some files" if len(systems) > 1 else "")
     err.print(table, crop=False)
     if isinstance(software, KitPlan) and CUDA not in extras and list(systems) != [MACOS]:
-        err.print("For NVIDIA GPUs, `--extra cuda` adds about 2 GB for each system.", style="dim", soft_wrap=True)
+        err.print("For NVIDIA GPUs, `--extra cuda` adds up to 3 GB for each system.", style="dim", soft_wrap=True)
     if stick:
         with writing_to(stick):
             present_bytes = sum(size for name in (SOFTWARE, MODELS) for size in sizes_below(stick / name))

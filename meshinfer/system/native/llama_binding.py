@@ -18,6 +18,7 @@ from meshinfer.system.hardware.cpu import AVX512_VNNI_FLAGS, cpu_flags
 from meshinfer.system.hardware.nvidia import cuda_variables, packaged_cuda_libraries
 from meshinfer.system.host import is_macos, is_windows
 from meshinfer.system.native.c_runtime import prepare_c_runtime, runtime_advice, set_variables
+from meshinfer.system.native.llama_release import ADDED_LIBRARY
 
 _ENVIRONMENT = {
     "GGML_NO_BACKTRACE": "1",  # otherwise an abort would start a debugger, whose backtrace would bury the error message
@@ -56,13 +57,22 @@ def _preload_libraries() -> None:
         ctypes.CDLL(str(directory / "libllama.so"), mode=mode)
 
 
+def _own_libraries(pattern: str) -> list[Path]:
+    spec = importlib.util.find_spec("llama_cpp")
+    return list(Path(spec.origin).with_name("lib").glob(pattern)) if spec and spec.origin else []
+
+
+def added_backend() -> Path | None:
+    """The CUDA backend from llama.cpp's release, if the installed build has one. ggml must be told to load it."""
+    return next(iter(_own_libraries(f"*{ADDED_LIBRARY}.*")), None)
+
+
 def preload_cuda() -> None:
     """Preload the libraries of NVIDIA's Python packages for a CUDA build of llama.cpp.
 
     Linux does not search those packages, but reuses a loaded library of the same name.
     """
-    spec = importlib.util.find_spec("llama_cpp")
-    if spec and spec.origin and any(Path(spec.origin).with_name("lib").glob("libggml-cuda.so*")):
+    if _own_libraries("libggml-cuda.*") and not _own_libraries("libcublas.*"):
         for path in packaged_cuda_libraries():
             with suppress(OSError):  # the system may have its own copy of the library
                 ctypes.CDLL(str(path))

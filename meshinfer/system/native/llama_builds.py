@@ -20,6 +20,8 @@ from pathlib import Path
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.cpu import cpu_flags
 from meshinfer.system.host import AMD, INTEL, NVIDIA, display_vendors, is_windows, system_name
+from meshinfer.system.native import llama_release
+from meshinfer.system.native.llama_release import ReleaseBackend
 
 
 class LlamaBackend(StrEnum):
@@ -68,6 +70,8 @@ class LlamaBuild:
 
     A CUDA wheel can fail because it needs CPU instructions that only its build machine has.
     """
+    from_release: tuple[ReleaseBackend, ...] = ()
+    """The suitable backends of llama.cpp's own release, to try after the wheels."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +90,7 @@ class BuildHost:
     """Whether the machine has an AMD, Intel or NVIDIA GPU, discrete or integrated."""
     has_vulkan: bool = False
     """Whether Vulkan's loader is installed."""
+    glibc: tuple[int, ...] = ()
 
 
 def this_machine() -> BuildHost:
@@ -106,6 +111,7 @@ def this_machine() -> BuildHost:
         has_gpu=bool(gpus)
         or (has_vulkan and is_windows() if vendors is None else bool(vendors & {AMD, INTEL, NVIDIA})),
         has_vulkan=has_vulkan,
+        glibc=tuple(int(part) for part in platform.libc_ver()[1].split(".") if part.isdecimal()),
     )
 
 
@@ -125,7 +131,7 @@ def builds_for(machine: BuildHost) -> list[LlamaBuild]:
     if machine.system == "darwin":
         return [build_of(LlamaBackend.METAL if machine.is_arm else LlamaBackend.CPU, machine)]
     fits = {
-        LlamaBackend.CUDA: bool(machine.nvidia_gpus and machine.cuda_runtimes),
+        LlamaBackend.CUDA: bool(machine.nvidia_gpus and (machine.cuda_runtimes or _release_backends(machine))),
         LlamaBackend.VULKAN: machine.has_gpu and machine.has_vulkan,
         # ROCm ranks below Vulkan: its wheels do not support most integrated GPUs, and compute the CPU's layers without
         # AVX.
@@ -143,8 +149,20 @@ def build_of(backend: LlamaBackend, machine: BuildHost) -> LlamaBuild:
         return LlamaBuild(backend, "hip-radeon" if machine.system == "win32" else "rocm72")
     if backend is LlamaBackend.CUDA:
         folders = _cuda_folders(machine)
-        return LlamaBuild(backend, next(folders, ""), tuple(folders))
+        return LlamaBuild(backend, next(folders, ""), tuple(folders), _release_backends(machine))
     return LlamaBuild(backend, backend.value)
+
+
+def _release_backends(machine: BuildHost) -> tuple[ReleaseBackend, ...]:
+    if machine.is_arm or (machine.system == "linux" and machine.glibc < llama_release.LEAST_GLIBC):
+        return ()
+    return tuple(
+        each
+        for each in llama_release.BACKENDS
+        if each.system == machine.system
+        and (each.runtime or each.major in machine.cuda_runtimes)
+        and all(each.supports(gpu.driver, gpu.capability) for gpu in machine.nvidia_gpus)
+    )
 
 
 def _cuda_folders(machine: BuildHost) -> Iterator[str]:
@@ -195,9 +213,9 @@ def tool_advice(backend: LlamaBackend) -> str:
     return tool
 
 
-def driver_advice() -> str:
+def driver_advice(machine: BuildHost) -> str:
     """Name what the user must install for a GPU to support Vulkan."""
-    if is_windows():
+    if is_windows() or machine.nvidia_gpus:
         return "the current driver from its maker"
     return "its driver's Vulkan package (Debian: mesa-vulkan-drivers)"
 
