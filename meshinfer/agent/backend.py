@@ -81,7 +81,7 @@ class AgentBackend:
         self._files, self._deletions, self._followed = files, deletions, followed
         self._shared = SharedWork[tuple[str, ModelId]]()
         self.pulls = pulls or Pulls(self._copy)
-        self.registry = services.registry
+        self.registry, self.usage = services.registry, services.usage
         self.roster, self._check_wifi = roster, check_wifi
         self.cache, self.pausing = services.cache, services.pausing
         self.detached, self.batches = services.detached, services.batches

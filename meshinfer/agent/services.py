@@ -26,6 +26,7 @@ from meshinfer.node.instances import Instance
 from meshinfer.node.logs.service import MeshLogs
 from meshinfer.node.records.registry import ReplicatedRegistry
 from meshinfer.node.records.saved_chats import make_saved_chats_private
+from meshinfer.node.records.usage import MeshUsage
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.demand import Demand
 from meshinfer.placement.moves.group_delays import GroupDelays
@@ -79,6 +80,7 @@ class Services(NamedTuple):
     batches: ReplicatedRequests
     layer_checks: LayerChecks
     logs: MeshLogs
+    usage: MeshUsage
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Services:
@@ -109,7 +111,8 @@ class Services(NamedTuple):
         checks = LayerChecks(this_node, seats.runners, cache)
         seats.on_deletion = placer.loader.deleted
         returns = ChosenReturns(this_node, planner, placer.choices)
-        return cls(this_node, *services, pausing, returns, detached, batches, checks, MeshLogs(this_node))
+        logs, usage = MeshLogs(this_node), MeshUsage(this_node, registry)
+        return cls(this_node, *services, pausing, returns, detached, batches, checks, logs, usage)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of a request, or has a seat of an instance that is still loading."""
@@ -155,6 +158,7 @@ class Services(NamedTuple):
                 async with trio.open_nursery() as nursery:
                     for each in (self.detached, self.batches):
                         nursery.start_soon(each.leave)
+                    nursery.start_soon(self.usage.hand_over)
             if waiting.cancelled_caught:
                 await self.sessions.drain(0.0)
         finally:
@@ -218,6 +222,7 @@ class Services(NamedTuple):
             nursery.start_soon(self.cache.run, name="cache rules")
             nursery.start_soon(self.layer_checks.run, name="layer checks")
             nursery.start_soon(self.registry.run, name="model records")
+            nursery.start_soon(self.usage.run, name="usage")
             nursery.start_soon(self.pausing.run, self._free_for_pause, name="pauses")
             nursery.start_soon(self.cache_sync.run, name="replicas")
             nursery.start_soon(keep_cache_bounded, self.this_node, name="cache upkeep")

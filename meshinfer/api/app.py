@@ -51,6 +51,7 @@ from meshinfer.api.ollama.own_models import OwnModelsApi
 from meshinfer.api.page import PageApi
 from meshinfer.api.security.access import required_role, restricted
 from meshinfer.api.security.auth import Guard, is_loopback, require_key
+from meshinfer.api.security.client_keys import caller_name
 from meshinfer.api.security.page_tokens import FailoverApi, FailoverTokens
 from meshinfer.api.security.sign_in import CookieSigners, SignInApi
 from meshinfer.api.spec.openapi import DescribingApi
@@ -61,6 +62,7 @@ from meshinfer.extras.batches.api.routes import BatchesApi
 from meshinfer.extras.batches.api.worker import BatchWorker
 from meshinfer.extras.documents.api.reader import DocumentReader
 from meshinfer.extras.documents.api.routes import DocumentsApi
+from meshinfer.node.records.usage import Tally
 from meshinfer.system.network import sockets
 from meshinfer.text.library import TextLibrary
 from meshinfer.transport.addresses import WILDCARDS
@@ -118,7 +120,7 @@ def make_app(
     if settings.api_heartbeat_seconds <= 0:
         raise BadInput(f"api_heartbeat_seconds is {settings.api_heartbeat_seconds}", expected="more than 0")
     metrics = Metrics(lambda: len(backend.topology().nodes))
-    recent = RecentRequests()
+    recent = RecentRequests(partial(_count, backend, metrics))
     metrics.register(MeshGauges(backend, recent, settings.request_queue_limit))
     needs_key = bool(settings.api_key) and not settings.api_without_key
     mesh_key = partial(_mesh_key, backend)
@@ -169,6 +171,11 @@ def make_app(
     guarded = Paths(_Counted(inner, routes, metrics))
     new_id = partial(secrets.token_hex, 16)
     return Guard(guarded, settings, new_id, backend.registry, signers, tokens, backend.detached.owners)
+
+
+def _count(backend: Backend, metrics: Metrics, key_id: str, model_id: str, spent: Tally) -> None:
+    backend.usage.count(key_id, model_id, spent)
+    metrics.usage(caller_name(backend.registry, key_id), model_id, spent)
 
 
 def _waking(app: ASGIApp, wake: Callable[[bool], Awaitable[None]]) -> ASGIApp:

@@ -17,6 +17,7 @@ from meshinfer.node.cache_control import CacheReports
 from meshinfer.node.instances import Instance
 from meshinfer.node.model_files.pulls import Pulls
 from meshinfer.node.records.registry import ModelRegistry
+from meshinfer.node.records.usage import UsageCounts
 from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import MeshLosses, Preview
@@ -260,6 +261,9 @@ class Backend(Protocol):
     def registry(self) -> ModelRegistry:
         """The names, settings and deletions of the mesh's models, and the keys of its clients."""
         ...
+
+    @property
+    def usage(self) -> UsageCounts: ...
 
     @property
     def roster(self) -> MeshRoster | None:

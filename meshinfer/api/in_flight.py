@@ -12,6 +12,7 @@ from meshinfer.api.parameters.priority import MOST_INTERACTIVE
 from meshinfer.api.security.client_keys import require_share
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import handle_of
+from meshinfer.node.records.usage import Tally
 from meshinfer.wire.records import priority_class
 
 _QUEUE_PER_KEPT_SESSION = 32
@@ -48,7 +49,7 @@ class InFlight:
             self._require_room(generation)
         self._by_id[request_id] = generation
         try:
-            with self._recent.follow(generation.progress):
+            with self._recent.follow(generation.progress, lambda: _spent(generation)):
                 yield
         finally:
             del self._by_id[request_id]
@@ -78,3 +79,10 @@ class InFlight:
             held = sum(each.concurrent_sessions for each in self._by_id.values() if each.client_key_id == key_id)
             kept = (own_class + 1) * (self.limit // _QUEUE_PER_KEPT_SESSION)
             require_share(held, wanted, self.limit - held - 2 * kept)
+
+
+def _spent(generation: Generation) -> Tally | None:
+    if not (generation.progress.output_tokens or generation.progress.phase == "prefill"):
+        return None
+    usage = generation.usage
+    return Tally(1, usage.prompt_tokens, usage.cached_tokens, usage.completion_tokens)

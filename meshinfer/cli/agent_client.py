@@ -327,7 +327,7 @@ def error_of(body: Any, status: int) -> MeshinferError:
     # In Ollama's error format, `error` is a string and the other fields are at the top level.
     fields: dict[str, Any] = error if isinstance(error, dict) else body if isinstance(body, dict) else {}
     message, do = str(fields.get("message", error)), str(fields.get("remedy") or "")
-    if status == 401:
+    if status == 401 and not fields.get("reason"):  # a reason names a key that has expired or was removed
         return MeshinferError(
             "this agent requires an API key, and the key is missing or wrong",
             do="pass the agent's key or one from `meshinfer keys add`, with --api-key or MESHINFER_API_KEY",

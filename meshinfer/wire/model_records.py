@@ -13,6 +13,8 @@
     expiry     a model id   it was evicted, or idle for too long
     keep-alive a model id   a client has set the idle timeout of the instances that the model had at that time
     client-key a SHA-256    the key with this hash belongs to the client `label` (`api.security.client_keys`)
+    key-expiry a SHA-256    when that key expires; a record of its own, so that a renewal cannot undo a removal
+    usage      node and key the requests and tokens of one key at one node (`node.records.usage`)
     sign-outs  key and node the browsers of one key that signed out at one node (`api.security.sign_outs`)
     mesh-name  "name"       the mesh has the host name `label` (`wire.mesh_name`)
     laptop     a node id    that node's release and hardware, written by itself (`node.records.laptops`)
@@ -33,6 +35,8 @@ from meshinfer.base.ids import digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
 
 RECORDS = "model-records"
+LATEST_USAGE = "latest-usage"
+"""The call for a node's usage records as they would be written now. The reply is a `RecordsReply`."""
 OWN, PRIVATE, PULLED, UNLISTED, DELETION = "own", "private", "pulled", "unlisted", "deletion"
 OWN_KINDS = (OWN, PRIVATE)
 BY_OTHER = "by another laptop"
@@ -40,7 +44,7 @@ BY_OTHER = "by another laptop"
 LOAD, UNLOAD, REUSE, EXPIRY = "load", "unload", "reuse", "expiry"
 KEEP_ALIVE = "keep-alive"
 LOAD_KINDS = (LOAD, UNLOAD, REUSE, EXPIRY, KEEP_ALIVE)
-CLIENT_KEY = "client-key"
+CLIENT_KEY, KEY_EXPIRY, USAGE = "client-key", "key-expiry", "usage"
 SIGN_OUTS = "sign-outs"
 OWNERS_SIGN_OUTS = "owner"
 """The label of the sign-outs of owners' browsers. Those of a client have the id of its key."""

@@ -18,6 +18,8 @@ MAY_READ_IT = {
     "extras/batches/api/routes.py": "creation time of files and batches, a field of the OpenAI API",
     "api/prompting/conversation_dates.py": "chat templates that contain the date",
     "api/security/sign_in.py": "end of a browser's session, which a suspended machine must not delay",
+    "api/security/client_keys.py": "expiry of a key, which outlives the agent",
+    "node/records/usage.py": "a key's last use, which lists show",
     "api/security/sign_outs.py": "a sign-out is kept until its cookie has expired, also across restarts",
     "api/security/page_tokens.py": "expiry of a page's token, which other nodes check; it tolerates days of clock skew",
     "api/admin/events.py": "times that the page shows",

@@ -34,6 +34,7 @@ from meshinfer.node.cache_control import CacheReports
 from meshinfer.node.instances import Instance
 from meshinfer.node.model_files.pulls import Pulls
 from meshinfer.node.records.registry import ModelRegistry
+from meshinfer.node.records.usage import UsageCounts
 from meshinfer.planning.changes import Change, FurtherLaptop
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes, VisionCard
 from meshinfer.planning.plan import MeshLosses, ModelLayers, NodeLoss, Plan, Preview, Refusal, SeatMemory
@@ -172,6 +173,7 @@ class FakeBackend:
         """Its `run` has to run for pulls."""
         self.cache = FakeCaches(self, directory)
         self.registry = ModelRegistry()
+        self.usage = UsageCounts(self.registry, NODE_IDS[0])
         self.pausing = FakePause()
         self.detached, self.batches = DetachedRequests(), DetachedRequests()
         self.batch_needs = BatchNeeds()

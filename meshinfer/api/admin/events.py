@@ -41,7 +41,7 @@ from meshinfer.api.http.sse import CONTENT_TYPE, UNBUFFERED, data_event
 from meshinfer.api.naming.model_lookup import names_in
 from meshinfer.api.naming.model_names import MeantModel, ModelNames
 from meshinfer.api.naming.models import entry_to_json
-from meshinfer.api.security.client_keys import client_key_id, hash_by_id
+from meshinfer.api.security.client_keys import caller_name, client_key_id, hash_by_id
 from meshinfer.api.security.sign_outs import SignIn, is_signed_out
 from meshinfer.api.spec.endpoints import EVENTS
 from meshinfer.base.errors import QueueFull
@@ -121,7 +121,7 @@ class EventsApi(Endpoints):
         sent_at = trio.current_time()
         while not self._is_leaving():  # an open response would delay the agent's shutdown
             await trio.sleep(LOOK_SECONDS)
-            if has_key and not hash_by_id(self._backend.registry.records, key_id):
+            if has_key and not hash_by_id(self._backend.registry, key_id):
                 return
             if sign_in and is_signed_out(self._backend.registry, sign_in):
                 return
@@ -149,7 +149,8 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
     pinned = pinned_in(topology)
     instances = backend.instances()
     staying = {one.instance_id for one in instances if one.placement.model_id in pinned}
-    visible = (one for one in requests.all() if key_id in {"", one.client_key_id})
+    visible = [one for one in requests.all() if key_id in {"", one.client_key_id}]
+    callers = {each: each and caller_name(backend.registry, each) for each in {one.client_key_id for one in visible}}
     names, models = names_in(backend), {entry.model_id: entry_to_json(entry) for entry in backend.models()}
     for model_id, model in models.items():
         if (name := names.name_of_id(model_id)) != model_id:
@@ -161,7 +162,10 @@ def live_state(backend: Backend, requests: RecentRequests, clock_offset: float, 
         "interruptions": {one.model_id: one.to_json() for one in backend.interruptions()},
         "models": {**models},
         "own_models": _own_models(names),
-        "requests": {handle_of(one.request_id): one.to_json(clock_offset) for one in visible},
+        "requests": {
+            handle_of(one.request_id): one.to_json(clock_offset) | {"key": callers[one.client_key_id]}
+            for one in visible
+        },
     }
     if key_id:
         return {"nodes": {card.node_id: {"name": card.name} for card in topology.nodes}, **shared}

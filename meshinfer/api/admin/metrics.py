@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend
 from meshinfer.node.instances import InstanceState
+from meshinfer.node.records.usage import Tally
 from meshinfer.wire.requests import Generated
 
 # Histogram buckets for the time to first token, in steps of about 2 to 2.5 times. They range from a small loaded model
@@ -60,6 +61,10 @@ class Metrics:
         self._tokens = Counter("meshinfer_tokens", "Tokens by kind", ["kind"], registry=self._registry)
         for kind in ("prompt", "generated"):  # create each series at 0, which Prometheus needs to compute a rate
             self._tokens.labels(kind)
+        self._used_requests = self._counter("usage_requests", "Ended requests by key and model", "key", "model")
+        self._used_tokens = self._counter(
+            "usage_tokens", "Tokens of ended requests; `cached` ones are among `prompt`", "key", "model", "kind"
+        )
         self._cache_queries = self._counter("prefix_cache_query_tokens", "Prompt tokens of completions")
         self._cache_hits = self._counter("prefix_cache_hit_tokens", "Prompt tokens that came from the prefix cache")
         self._proposed = self._counter("draft_proposed_tokens", "Draft tokens that speculative decoding proposed")
@@ -88,8 +93,8 @@ class Metrics:
         nodes = Gauge("meshinfer_topology_nodes", "Live nodes, as this node sees them", registry=self._registry)
         nodes.set_function(topology_nodes)
 
-    def _counter(self, name: str, description: str) -> Counter:
-        return Counter(f"meshinfer_{name}", description, registry=self._registry)
+    def _counter(self, name: str, description: str, *labels: str) -> Counter:
+        return Counter(f"meshinfer_{name}", description, labels, registry=self._registry)
 
     def register(self, collector: Collector) -> None:
         """Add metrics that are computed at each scrape."""
@@ -98,6 +103,12 @@ class Metrics:
     def request(self, route: str, status: int) -> None:
         """Count one HTTP response. `route` is the route's pattern, so that ids do not create time series."""
         self._requests.labels(route, str(status)).inc()
+
+    def usage(self, key_name: str, model_id: str, spent: Tally) -> None:
+        self._used_requests.labels(key_name, model_id).inc(spent.requests)
+        tokens = {"prompt": spent.prompt_tokens, "cached": spent.cached_tokens, "generated": spent.generated_tokens}
+        for kind, count in tokens.items():
+            self._used_tokens.labels(key_name, model_id, kind).inc(count)
 
     def prompt_tokens(self, count: int) -> None:
         self._tokens.labels("prompt").inc(count)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -15,6 +15,7 @@ from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.base.units import LEAST_TIMED_SECONDS
+from meshinfer.node.records.usage import Tally
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting
 
 KEPT_REQUESTS = 50
@@ -55,6 +56,8 @@ class RequestProgress:
     """The helper nodes that computed part of the request's prefill."""
     client_key_id: str = ""
     """The id of the request's client key. Empty if the request has the owner's rights."""
+    goes_on_later: bool = False
+    """Whether another node or the next agent continues the request, and then counts all its tokens."""
 
     def rising(self, event: GenerateEvent) -> GenerateEvent:
         """Return the event, clamped so that a phase's progress never decreases when several sources report it."""
@@ -119,9 +122,13 @@ class RequestProgress:
 
 
 class RecentRequests:
-    """The running requests, and the last KEPT_REQUESTS that ended."""
+    """The running requests, and the last KEPT_REQUESTS that ended.
 
-    def __init__(self) -> None:
+    `count` is called with the key id, the model and the tokens of each ended request on which a model has worked.
+    """
+
+    def __init__(self, count: Callable[[str, str, Tally], None] = lambda _key, _model, _spent: None) -> None:
+        self._count = count
         self._running: dict[str, RequestProgress] = {}
         self._ended: deque[RequestProgress] = deque(maxlen=KEPT_REQUESTS)
 
@@ -130,8 +137,11 @@ class RecentRequests:
         yield from self._running.values()
 
     @contextmanager
-    def follow(self, progress: RequestProgress) -> Generator[None]:
-        """List the request as running, and as ended on exit. It counts as cancelled unless `end` was called."""
+    def follow(self, progress: RequestProgress, spent: Callable[[], Tally | None]) -> Generator[None]:
+        """List the request as running, and as ended on exit. It counts as cancelled unless `end` was called.
+
+        `spent` then returns its tokens, or None if no model has worked on it.
+        """
         self._running[progress.request_id] = progress
         try:
             yield
@@ -140,6 +150,8 @@ class RecentRequests:
                 progress.state = "cancelled"
             progress.ended = trio.current_time()
             self._ended.append(self._running.pop(progress.request_id))
+            if not progress.goes_on_later and (tally := spent()):
+                self._count(progress.client_key_id, progress.model_id, tally)
 
 
 def client_name(user_agent: str) -> str:

@@ -112,11 +112,14 @@ class DetachedWorker:
         try:
             if isinstance(dialect, BackgroundDialect):
                 _write_start(dialect, writer)
-            with held, self._budget.account(generation.client_key_id) as account, writer.cancellation:
-                account.record(writer.journal.part_bytes)
-                generation.context = replace(generation.context, account=account)
-                last = await _write_events(generation, dialect, writer)
-                generation.progress.end(last)
+            with held, self._budget.account(generation.client_key_id) as account:
+                generation.progress.goes_on_later = True  # a hand-over cancels this task
+                with writer.cancellation:
+                    account.record(writer.journal.part_bytes)
+                    generation.context = replace(generation.context, account=account)
+                    last = await _write_events(generation, dialect, writer)
+                    generation.progress.end(last)
+                generation.progress.goes_on_later = isinstance(last, MeshinferError) and writer.goes_on_after_restart
         except QueueFull as full:
             last = full
         if isinstance(last, MeshinferError) and writer.goes_on_after_restart:

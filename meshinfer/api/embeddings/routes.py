@@ -33,6 +33,7 @@ from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, QueueFull
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
+from meshinfer.node.records.usage import Tally
 from meshinfer.sessions.service import EMBEDDINGS_PER_REQUEST
 from meshinfer.text.library import TextLibrary
 
@@ -124,7 +125,7 @@ class EmbeddingsApi:
             require_share(self._running[key_id], 1, limit - running)
         self._running[key_id] += 1
         try:
-            with self._recent.follow(progress):
+            with self._recent.follow(progress, lambda: _spent(progress)):
                 outcome = await self._run(parsed, progress, request)
                 if outcome is not None:
                     progress.end(outcome)
@@ -156,6 +157,10 @@ class EmbeddingsApi:
             if obstacles and outcome.code == NoRoom.code:
                 return await obstacles.explained(outcome)
         return outcome
+
+
+def _spent(progress: RequestProgress) -> Tally | None:
+    return Tally(1, progress.prompt_tokens) if progress.state == "complete" and progress.prompt_tokens else None
 
 
 def _chunks(pieces: Iterator[bytes]) -> Iterator[bytes]:

@@ -33,6 +33,7 @@ from meshinfer.models.sources.other_stores import FoundModel
 from meshinfer.wire.model_records import (
     CLIENT_KEY,
     DELETION,
+    KEY_EXPIRY,
     LAPTOP,
     LOAD_KINDS,
     NAMESAKE,
@@ -42,6 +43,7 @@ from meshinfer.wire.model_records import (
     PULLED,
     SIGN_OUTS,
     UNLISTED,
+    USAGE,
     ModelRecord,
     ModelSettings,
 )
@@ -96,7 +98,11 @@ class ModelNames:
     def __init__(self, held: Iterable[str], records: Iterable[ModelRecord] = ()) -> None:
         self.held = [ModelId(each) for each in dict.fromkeys(held)]
         self.records = sorted(
-            (each for each in records if each.kind not in {CLIENT_KEY, SIGN_OUTS, LAPTOP, *LOAD_KINDS}),
+            (
+                each
+                for each in records
+                if each.kind not in {CLIENT_KEY, KEY_EXPIRY, USAGE, SIGN_OUTS, LAPTOP, *LOAD_KINDS}
+            ),
             key=lambda each: each.identity,
         )
         self._by_identity = {each.identity: each for each in self.records}

@@ -6,7 +6,7 @@ The first row that applies gives the role of a request. `access` has the routes 
 |---------------------------------------------------------------------------|-------------------------|
 | has the owner's key: as Bearer or Basic, in `KEY_HEADERS`, or as a cookie | owner                   |
 | has a client's key (`client_keys`) or its `page_tokens` token, likewise   | guest                   |
-| has a removed or mistyped client's key, or the node requires a key        | stranger                |
+| has a removed, expired or mistyped client key, or the node requires a key | stranger                |
 | comes from another address than loopback, and `api_open` is set           | stranger                |
 | was not forwarded, and `api_without_key` is set                           | owner                   |
 | was not forwarded, and comes from the agent's account, not a container    | owner                   |
@@ -53,7 +53,7 @@ from meshinfer.api.http.protocols import KEY_HEADERS
 from meshinfer.api.http.routing import corrected, error_response
 from meshinfer.api.page import PREFIX
 from meshinfer.api.security.access import ACCESS, ApiRole, missing_key
-from meshinfer.api.security.client_keys import KEY_PREFIX, ClientKey, hash_by_id, hash_of
+from meshinfer.api.security.client_keys import KEY_PREFIX, ClientKey, hash_by_id, hash_of, key_by_id, refusal_of
 from meshinfer.api.security.cors import (
     AllowedOrigins,
     forwarded,
@@ -64,7 +64,7 @@ from meshinfer.api.security.cors import (
     own_origins,
     parse_host,
 )
-from meshinfer.api.security.page_tokens import FailoverTokens
+from meshinfer.api.security.page_tokens import FailoverTokens, claimed_key_id
 from meshinfer.api.security.sign_in import CookieSigners, owners_key_at_mesh_name
 from meshinfer.api.security.sign_outs import SignIn, is_signed_out
 from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
@@ -218,6 +218,8 @@ class Guard:
             return await self._app(scope, receive, send_with_id)
         if isinstance(error, Forbidden):
             self._log_once(str(error))
+        elif isinstance(error, NotAllowed):
+            error = self._ended_key(request) or error
         return await error_response(scope["path"], error)(scope, receive, send_with_id)
 
     def objection(self, headers: Headers, path: str, peer: str = "") -> MeshinferError | None:
@@ -252,13 +254,21 @@ class Guard:
             return _OWNER
         keys = _offered_keys(headers)
         for key in keys:
-            if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and record.label:
+            if (record := self._registry.find(CLIENT_KEY, hash_of(key))) and not refusal_of(self._registry, record):
                 self._owners.learn(key_id := ClientKey.of(record).key_id, key)
                 return _Caller(ApiRole.GUEST, key_id)
             if sign_in := self._tokens.sign_in_of(key):
                 return _Caller(ApiRole.GUEST, sign_in.key_id, sign_in)
         misplaced = (value for name, value in headers.items() if name.endswith(("authorization", "api-key", "apikey")))
         return _STRANGER if any(map(self._resembles_client_key, (*keys, *misplaced))) else None
+
+    def _ended_key(self, headers: Headers) -> NotAllowed | None:
+        """The error for a key that has expired or was removed, or for its cookie or token."""
+        keys = _offered_keys(headers)
+        key_ids = (*map(claimed_key_id, keys), self._signers.of(headers).client_key_id(headers))
+        records = [self._registry.find(CLIENT_KEY, hash_of(key)) for key in keys]
+        records += (key_by_id(self._registry, key_id) for key_id in key_ids if key_id)
+        return next(filter(None, (refusal_of(self._registry, each) for each in records if each)), None)
 
     def _resembles_client_key(self, text: str) -> bool:
         """Whether `text` looks like a mistyped client key. A typo leaves either the prefix or the digits intact."""
@@ -278,7 +288,7 @@ class Guard:
             return None
         is_by_owners_key = not self._signers.is_at_mesh_name(headers)
         if key_id := cookies.client_key_id(headers):
-            key_hash = hash_by_id(self._registry.records, key_id)
+            key_hash = hash_by_id(self._registry, key_id)
             is_valid = key_hash and cookies.is_signed_in(headers, at=None if is_by_owners_key else key_hash)
         else:
             is_valid = is_by_owners_key and cookies.is_signed_in(headers)

@@ -2,20 +2,28 @@
 
 The mesh's registry (`wire.model_records`) stores only the SHA-256 hash of each key. A key has 192 random bits, so the
 hash needs no salt. `access` lists the routes that a client key may use.
+
+An expired key is refused like a removed one, with its cookies and tokens, but it keeps its data and can be renewed.
+Each node judges that by its own clock.
 """
 
 from __future__ import annotations
 
 import hashlib
 import secrets
+import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass
 
+import msgspec
 from starlette.requests import Request
 
+from meshinfer.api.errors import NotAllowed
 from meshinfer.base.errors import Forbidden, QueueFull
 from meshinfer.jobs.ownership import ANONYMOUS
-from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
+from meshinfer.node.records.registry import ModelRegistry
+from meshinfer.wire.model_records import CLIENT_KEY, KEY_EXPIRY, ModelRecord, ModelSettings
 
 KEY_PREFIX = "mi-"
 """The prefix of every client key. It distinguishes them from the dummy keys that apps send to a keyless server."""
@@ -35,6 +43,35 @@ class ClientKey:
         return cls(record.key[:ID_DIGITS], record.label, record.at_ms)
 
 
+@dataclass(frozen=True, slots=True)
+class KeyExpiry:
+    """`at` is a Unix time, or None for never. `lifetime_seconds` is what a renewal grants by default."""
+
+    at: int | None = None
+    lifetime_seconds: float | None = None
+
+    @classmethod
+    def of(cls, registry: ModelRegistry, key_hash: str) -> KeyExpiry:
+        if (record := registry.find(KEY_EXPIRY, key_hash)) is None:
+            return cls()
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(record.settings.parameters, cls)
+        return cls(0)
+
+    @property
+    def has_passed(self) -> bool:
+        return self.at is not None and self.at <= time.time()
+
+    def after(self, seconds: float | None) -> KeyExpiry:
+        """The expiry in `seconds` from now. With 0 it has passed on every laptop's clock, and keeps the lifetime."""
+        if seconds is None:
+            return KeyExpiry()
+        return KeyExpiry(round(time.time() + seconds), seconds) if seconds else KeyExpiry(0, self.lifetime_seconds)
+
+    def record(self, key_hash: str) -> ModelRecord:
+        return ModelRecord(KEY_EXPIRY, key_hash, settings=ModelSettings(parameters=asdict(self)))
+
+
 def new_key(name: str) -> tuple[str, ModelRecord]:
     """Generate a client key, and return it with the registry record that authorises it."""
     key = KEY_PREFIX + secrets.token_hex(24)
@@ -50,9 +87,32 @@ def valid_keys(records: Iterable[ModelRecord]) -> list[ModelRecord]:
     return sorted((each for each in records if each.kind == CLIENT_KEY and each.label), key=lambda each: each.at_ms)
 
 
-def hash_by_id(records: Iterable[ModelRecord], key_id: str) -> str:
-    """The full hash of the key with this id. Empty if there is none, or it was removed."""
-    return next((each.key for each in valid_keys(records) if ClientKey.of(each).key_id == key_id), "")
+def key_by_id(registry: ModelRegistry, key_id: str) -> ModelRecord | None:
+    """The record of the key with this id, also if it has expired or was removed."""
+    return next((it for it in registry.records if it.kind == CLIENT_KEY and it.key[:ID_DIGITS] == key_id), None)
+
+
+def refusal_of(registry: ModelRegistry, key: ModelRecord) -> NotAllowed | None:
+    """Why a key that the mesh has issued is not accepted now, or None if it is."""
+    if not key.label:
+        return NotAllowed("this key was removed", do="ask the mesh's owner for a new one", reason="key_removed")
+    if KeyExpiry.of(registry, key.key).has_passed:
+        do = "ask the mesh's owner to renew it; its stored data is kept"
+        return NotAllowed("this key has expired", do=do, reason="key_expired")
+    return None
+
+
+def hash_by_id(registry: ModelRegistry, key_id: str) -> str:
+    """The full hash of the key with this id. Empty unless that key is accepted now."""
+    key = key_by_id(registry, key_id)
+    return key.key if key and not refusal_of(registry, key) else ""
+
+
+def caller_name(registry: ModelRegistry, key_id: str) -> str:
+    """Whose requests have this key id, for lists and metrics."""
+    if not key_id or key_id.startswith(ANONYMOUS):
+        return "(other accounts)" if key_id else "(owners)"
+    return (key.label if (key := key_by_id(registry, key_id)) else "") or "(removed keys)"
 
 
 def client_key_id(request: Request) -> str:

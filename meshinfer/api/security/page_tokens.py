@@ -5,7 +5,7 @@ The page does not keep a client's key, and a browser sends its cookie to one hos
     mi-page.KEY_ID.BEGAN.DIGEST.EXPIRY.SIGNATURE
 
 Every member treats the token as that client's key. It is signed with the current mesh key, so nodes store nothing, and
-a removed laptop can neither make nor check one. It ends when it expires, when its key is removed, when the mesh key
+a removed laptop can neither make nor check one. It ends when it expires, when its key ends, when the mesh key
 changes, or when its browser signs out. For that it names the `SignIn` of the cookie or token that asked for it. The owner's
 key belongs to one node, and gets no token.
 """
@@ -39,6 +39,11 @@ _TIME = "([0-9]{1,16})"
 _TOKEN = re.compile(rf"{re.escape(_PREFIX)}([0-9a-f]{{{ID_DIGITS}}})\.{_TIME}\.([0-9a-f]{{16}})\.{_TIME}\.[0-9a-f]+")
 
 
+def claimed_key_id(token: str) -> str:
+    """The id of the key that `token` claims to stand for. Empty if it is no token."""
+    return parts[1] if (parts := _TOKEN.fullmatch(token)) else ""
+
+
 class FailoverTokens:
     """Makes and checks failover tokens."""
 
@@ -65,7 +70,7 @@ class FailoverTokens:
         return sign_in if is_genuine and not is_signed_out(self._registry, sign_in) else None
 
     def _token(self, sign_in: SignIn, expiry: int) -> str | None:
-        if not (key_hash := hash_by_id(self._registry.records, sign_in.key_id)):
+        if not (key_hash := hash_by_id(self._registry, sign_in.key_id)):
             return None
         facts = f"{sign_in.key_id}.{sign_in.began}.{sign_in.digest}.{expiry}"
         # Sign the key's full hash, because the key of an open mesh is public.

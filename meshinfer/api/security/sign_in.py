@@ -43,7 +43,7 @@ from meshinfer.api.errors import NotAllowed
 from meshinfer.api.http.body import read_json_object
 from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.security.access import ApiRole
-from meshinfer.api.security.client_keys import ClientKey, hash_of
+from meshinfer.api.security.client_keys import ClientKey, hash_of, refusal_of
 from meshinfer.api.security.cors import forwarded, host_name, own_origins
 from meshinfer.api.security.sign_outs import SignIn, SignOuts
 from meshinfer.base.errors import Forbidden
@@ -205,8 +205,10 @@ class SignInApi(Endpoints):
         key_id, signed = "", [host_name(request.headers.get("host", "")), _page_origin(request)]
         if not is_owner:
             record = self._registry.find(CLIENT_KEY, hash_of(bare_key(key)))
-            if record is None or not record.label:
-                raise NotAllowed("this is not the API key of this node", do="ask the node's operator for the key")
+            if record is None:
+                raise NotAllowed("this is not the API key of this node, nor a client's key", do="ask its owner for one")
+            if refusal := refusal_of(self._registry, record):
+                raise refusal
             key_id = ClientKey.of(record).key_id
             signed.append(record.key)
         cookie = cookies.new_cookie(*signed, client_key_id=key_id)

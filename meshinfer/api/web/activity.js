@@ -52,6 +52,8 @@ export function Activity() {
   </div>`;
 }
 
+const clientOf = ({ client, key }) => [client || "unknown", key].filter(Boolean).join(" of ");
+
 function Running({ request }) {
   const { phase, phase_done: done } = request;
   return html`<li class="card">
@@ -62,7 +64,7 @@ function Running({ request }) {
     ${done > 0 && html`<progress value=${done} aria-label=${PHASES[phase]} />`}
     <p>
       ${count(request.prompt_tokens, "token")} in, ${request.output_tokens} out${request.tokens_per_second && ` · ${speed(request.tokens_per_second)}`}
-      ${" "}<small>${request.client} · ${request.route}</small>
+      ${" "}<small>${clientOf(request)} · ${request.route}</small>
     </p>
   </li>`;
 }
@@ -81,7 +83,7 @@ function Ended({ requests }) {
         return html`<tr key=${id}>
           <td data-label="When">${ago(one.started, nodeTime())}</td>
           <td data-label="Model">${shortModel(one.model_id)}</td>
-          <td data-label="Client">${one.client || "unknown"}</td>
+          <td data-label="Client">${clientOf(one)}</td>
           <td data-label="Computed by">${listed([...new Set(one.node_ids)].map(nodeName)) || "–"}${one.helper_ids?.length > 0 &&
             html` <small>prefill with ${listed(one.helper_ids.map(nodeName))}</small>`}</td>
           <td data-label="Tokens">${one.prompt_tokens} in, ${one.output_tokens} out</td>

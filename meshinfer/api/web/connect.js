@@ -7,7 +7,7 @@ import { CLIENTS, outputLimit } from "./clients.js";
 import { Code } from "./code.js";
 import { shortModel } from "./format.js";
 import { html, useEffect, useState } from "./html.js";
-import { Keys, NAME_RISK } from "./keys.js";
+import { Keys, NAME_RISK, OwnUsage } from "./keys.js";
 import { useLive } from "./live.js";
 import { typed } from "./sign_in.js";
 
@@ -95,6 +95,6 @@ export function Connect({ id }) {
       ${address === nameUrl && html`<p>The mesh's name still works when a laptop is lost. ${NAME_RISK}</p>`}
       ${keyNeeded && !ownKey && html`<p>Type the key with which you signed in. The node does not send it to browsers.</p>`}
     </section>
-    ${updatedAt > 0 && !isClient && html`<${Keys} />`}
+    ${updatedAt > 0 && html`<${isClient ? OwnUsage : Keys} />`}
   </div>`;
 }

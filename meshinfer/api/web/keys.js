@@ -3,31 +3,38 @@
 import { QrCode } from "./add_node.js";
 import { call } from "./api.js";
 import { Code } from "./code.js";
-import { listed } from "./format.js";
+import { ago, count, listed, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
 import { Icon } from "./icons.js";
+import { nodeTime } from "./live.js";
 import { usePolled } from "./polling.js";
 import { Problem, useAction } from "./problem.js";
 
 const UNREACHABLE = "Other devices cannot reach any laptop yet. `meshinfer open` opens this one to clients with keys.";
 export const NAME_RISK = "Any host on a network can claim this name, and over plain HTTP it then gets the key.";
+const DAY = 86400;
+const LIFETIMES = [["a day", DAY], ["a week", 7 * DAY], ["30 days", 30 * DAY], ["a year", 365 * DAY]];
+const dateOf = (time) => new Date(time * 1000).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
+const expiryOf = (choice) => ({ expires_in: choice === "never" ? null : Number(choice) });
 
 export function Keys() {
-  const [{ keys }, setAnswer] = useState({ keys: [] });
+  const [{ keys, others }, setAnswer] = useState({ keys: [], others: [] });
   const [name, setName] = useState("");
-  const [outcome, setOutcome] = useState(null); // the API's response to the last key creation or removal
+  const [lifetime, setLifetime] = useState("never");
+  const [outcome, setOutcome] = useState(null); // the API's response to the last change of a key
   const [made, setMade] = useState([]); // the new keys, whose secrets the node does not show again
   const { run, busy, failure } = useAction();
   usePolled("keys", setAnswer, outcome);
   const add = (event) => {
     event.preventDefault();
     run(async () => {
-      const key = await call("POST", "keys", { name });
+      const key = await call("POST", "keys", { name, ...expiryOf(lifetime) });
       setOutcome(key);
       setMade((known) => [key, ...known]);
       setName("");
     });
   };
+  const renew = (key, body) => run(async () => setOutcome(await call("PUT", `keys/${encodeURIComponent(key)}`, body)));
   const remove = (key) => {
     if (!confirm(`Remove the key ${key} on all nodes? The programs and browsers that use it lose access at once.`)) return;
     const path = `keys/${encodeURIComponent(key)}`;
@@ -47,20 +54,59 @@ export function Keys() {
     <p>Such a key chats, embeds and lists models. It cannot change the mesh, and has its own prefix cache.</p>
     <ul class="cards">
       ${keys.map(
-        (key) => html`<li class="card row" key=${key.id}>
-          <h3 class="grow">${key.name} <small>since ${new Date(key.created * 1000).toLocaleDateString()}</small></h3>
-          <button type="button" class="quiet" disabled=${busy} aria-label=${`Remove the key ${key.name}`} onClick=${() => remove(key.name)}><${Icon} name="trash" />Remove</button>
+        (key) => html`<li class="card" key=${key.id}>
+          <div class="row">
+            <h3 class="grow">${key.name} <small>since ${new Date(key.created * 1000).toLocaleDateString()}</small></h3>
+            <${Expiry} ...${key} />
+          </div>
+          <${Usage} usage=${key} />
+          <div class="row actions">
+            ${key.expires !== null && html`<button type="button" disabled=${busy} aria-label=${`Renew the key ${key.name}`} onClick=${() => renew(key.name, {})}>Renew</button>`}
+            <select aria-label=${`Expiry of the key ${key.name}`} value="" disabled=${busy} onChange=${(event) => renew(key.name, expiryOf(event.target.value))}>
+              <option value="" disabled>Change the expiry …</option><${Lifetimes} /><option value="0">expires now</option>
+            </select>
+            <button type="button" class="quiet" disabled=${busy} aria-label=${`Remove the key ${key.name}`} onClick=${() => remove(key.name)}><${Icon} name="trash" />Remove</button>
+          </div>
         </li>`,
       )}
     </ul>
     <form class="row actions" onSubmit=${add}>
       <input required maxlength="64" aria-label="Name of the new key" placeholder="Name, such as phone" value=${name} onInput=${(event) => setName(event.target.value)} />
+      <select aria-label="Expiry of the new key" value=${lifetime} onChange=${(event) => setLifetime(event.target.value)}><${Lifetimes} /></select>
       <button disabled=${busy}><${Icon} name="plus" />Add a key</button>
     </form>
     <${Problem} error=${failure?.error} fix=${false} />
     ${made.map((one) => html`<${NewKey} key=${one.key} made=${one} />`)}
-    ${outcome?.unreached?.length > 0 && html`<p class="notice" role="status">It still works at ${listed(outcome.unreached)}, until that is in contact with the mesh again.</p>`}
-  </section>`;
+    ${outcome?.unreached?.length > 0 && html`<p class="notice" role="status">${"expires" in outcome ? "The earlier expiry holds" : "It still works"} at ${listed(outcome.unreached)}, until that is in contact with the mesh again.</p>`}
+  </section>
+  ${others.length > 0 && html`<section>
+    <h2>Other usage</h2>
+    <ul class="cards">${others.map((one) => html`<li class="card" key=${one.name}><h3>${one.name[1].toUpperCase()}${one.name.slice(2, -1)}</h3><${Usage} usage=${one} /></li>`)}</ul>
+  </section>`}`;
+}
+
+/** What a guest has used, and when its key expires. */
+export function OwnUsage() {
+  const [usage, setUsage] = useState(null);
+  usePolled("usage", setUsage);
+  return usage && html`<section><h2>Your usage</h2><${Expiry} ...${usage} /><${Usage} usage=${usage} /></section>`;
+}
+
+function Lifetimes() {
+  return html`<option value="never">never expires</option>${LIFETIMES.map(([words, seconds]) => html`<option value=${seconds}>expires in ${words}</option>`)}`;
+}
+
+function Expiry({ expires, is_expired: isExpired }) {
+  return expires !== null && html`<span class=${isExpired ? "tag bad" : "tag"}>${isExpired ? "expired" : `expires ${dateOf(expires)}`}</span>`;
+}
+
+/** Requests and tokens on all laptops, in total and by model. */
+function Usage({ usage }) {
+  if (usage.last_used === null) return html`<p class="hint">Not used yet.</p>`;
+  const figures = (one) => `${count(one.requests, "request")}, ${count(one.prompt_tokens, "token")} in, ${one.generated_tokens.toLocaleString("en")} out`;
+  const when = ({ last_used: time }) => (nodeTime() - time < DAY ? ago(time, nodeTime()) : dateOf(time));
+  return html`<p>Last used ${when(usage)} · ${figures(usage)}</p>
+    ${Object.entries(usage.models).map(([model, one]) => html`<p class="hint" key=${model}>${shortModel(model)}: ${figures(one)}, last ${when(one)}</p>`)}`;
 }
 
 function NewKey({ made: { name, key, link, qr, name_url: nameUrl } }) {

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
-from typing import Annotated
+from contextlib import suppress
+from datetime import datetime, timedelta
+from typing import Annotated, Any
 from urllib.parse import quote
 
 import typer
 
-from meshinfer.base.errors import BadInput, Refused
-from meshinfer.cli.agent_client import delete, get, post
+from meshinfer.base.errors import BadInput, Forbidden, Refused
+from meshinfer.base.units import parse_time_limit
+from meshinfer.cli.agent_client import delete, get, post, put
 from meshinfer.cli.agents.agent_lookup import agent_url, require_updated_agent
 from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption
@@ -28,18 +32,30 @@ app = App(
 )
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key, such as `phone`.")]
+_Expires = Annotated[
+    str | None,
+    typer.Option(metavar="WHEN", help="When the key expires: 30d, 12h, its last day such as 2027-06-30, now or never."),
+]
 
 
 @app.command()
 def add(
-    name: _Name, home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+    name: _Name,
+    expires: _Expires = None,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
 ) -> None:
     """Make a key and print it. It is not shown again."""
-    answer = post(agent_url(api, home), api_key, "/keys", {"name": name})
+    body = {"name": name, **_lifetime(expires)}
+    answer = post(agent_url(api, home), api_key, "/keys", body)
     if as_json:
         print_json({field: value for field, value in answer.items() if field != "qr"})
         return
     out.print(answer["key"], soft_wrap=True)
+    if answer.get("expires"):
+        err.print(f"It expires at {_time(answer['expires'])}.")
     if not answer["urls"]:
         err.print("It is not shown again.")
         warn(with_home(_how_to_open(), home))
@@ -72,17 +88,81 @@ def _how_to_open() -> str:
 def list_keys(
     home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
 ) -> None:
-    """List the keys by name."""
-    answer = get(agent_url(api, home), api_key, "/keys")
+    """List the keys, with their requests and tokens on all laptops. With a client's key, only that one."""
+    url = agent_url(api, home)
+    try:
+        answer = get(url, api_key, "/keys")
+    except Forbidden:
+        answer = {"keys": [get(url, api_key, "/usage")]}
     if as_json:
         print_json(answer)
-    elif answer["keys"]:
-        table = Table("NAME", "CREATED")
-        for key in answer["keys"]:
-            table.add_row(printable(key["name"]), time.strftime("%Y-%m-%d %H:%M", time.localtime(key["created"])))
+        return
+    if callers := [*answer["keys"], *answer.get("others", ())]:
+        table = Table("NAME", "CREATED", "EXPIRES", "LAST USED", "REQUESTS", "TOKENS IN", "TOKENS OUT")
+        for each in callers:
+            created = _time(each["created"])[:10] if "created" in each else ""
+            expires = "expired" if each.get("is_expired") else _time(each["expires"]) if "expires" in each else ""
+            table.add_row(printable(each["name"]), created, expires, *_usage(each))
+            for model_id, tally in each["models"].items():
+                table.add_row(printable(f"  {model_id}"), "", "", *_usage(tally))
         out.print(table, crop=False)
-    else:
+    if not answer["keys"]:
         err.print(with_home("There are no keys. `meshinfer keys add NAME` makes one.", home), soft_wrap=True)
+
+
+def _usage(tally: dict[str, Any]) -> tuple[str, ...]:
+    return _time(tally["last_used"]), *(
+        f"{tally[each]:,}" for each in ("requests", "prompt_tokens", "generated_tokens")
+    )
+
+
+def _time(moment: int | None) -> str:
+    return "never" if moment is None else time.strftime("%Y-%m-%d %H:%M", time.localtime(moment))
+
+
+@app.command()
+def renew(
+    name: _Name,
+    expires: _Expires = None,
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Renew a key for as long as last time, or set when it expires. Its secret and its data stay."""
+    path, body = _path_of(name), _lifetime(expires)
+    answer = put(agent_url(api, home), api_key, path, body)
+    if as_json:
+        print_json(answer)
+        return
+    at = answer["expires"]
+    when = "has expired" if answer["is_expired"] else f"expires at {_time(at)}" if at else "never expires"
+    err.print(printable(f"The key {answer['name']} {when}."), soft_wrap=True)
+    if away := answer["unreached"]:
+        warn(f"The earlier expiry holds at {', '.join(away)}, until that is in contact with the mesh again.")
+
+
+def _lifetime(expires: str | None) -> dict[str, float | None]:
+    """The field of a request for the option `--expires`."""
+    if expires is None:
+        return {}
+    with suppress(BadInput):
+        seconds = 0.0 if expires == "now" else parse_time_limit(expires)
+        if not (seconds and expires.strip()[-1].isdigit()):  # few would mean seconds by a bare 30
+            return {"expires_in": seconds if math.isfinite(seconds) else None}
+    with suppress(ValueError, OverflowError, OSError):
+        end = datetime.fromisoformat(expires) + timedelta(days=":" not in expires)
+        if (seconds := end.timestamp() - time.time()) > 0:
+            return {"expires_in": seconds}
+    raise BadInput(
+        f"--expires {expires[:64]!r} is not a future time", expected="such as 30d, 12h, 2027-06-30, now or never"
+    )
+
+
+def _path_of(name: str) -> str:
+    if "/" in name or not name.strip(". "):  # such a name would change the request's URL path
+        raise BadInput(f"there is no key named {name!r}", do="`meshinfer keys list` shows the names")
+    return f"/keys/{quote(name, safe='')}"
 
 
 @app.command()
@@ -95,9 +175,7 @@ def remove(
     as_json: JsonOption = False,
 ) -> None:
     """Remove a key on all nodes, with its files, batches and stored responses. It asks first if there are any."""
-    if "/" in name or not name.strip(". "):  # such a name would change the request's URL path
-        raise BadInput(f"there is no key named {name!r}", do="`meshinfer keys list` shows the names")
-    url, path = agent_url(api, home), f"/keys/{quote(name, safe='')}"
+    path, url = _path_of(name), agent_url(api, home)
     if not yes:
         require_updated_agent(url, api_key, "also delete files and batches")
     try:

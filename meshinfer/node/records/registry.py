@@ -30,6 +30,7 @@ from meshinfer.wire.model_records import (
     BY_OTHER,
     CLIENT_KEY,
     DELETION,
+    KEY_EXPIRY,
     MAX_CLOCKS,
     MAX_KNOWN_RECORDS,
     MAX_RECORD_JSON_BYTES,
@@ -122,7 +123,8 @@ class ModelRegistry:
                     expected=f"at most {format_bytes(MAX_RECORD_JSON_BYTES)}",
                 )
         must_persist = any(
-            (each.kind in OWN_KINDS and each.model_id) or each.kind in {CLIENT_KEY, MESH_NAME} for each in new
+            (each.kind in OWN_KINDS and each.model_id) or each.kind in {CLIENT_KEY, KEY_EXPIRY, MESH_NAME}
+            for each in new
         )
         await self._merge(new, must_persist=must_persist)
 

@@ -125,5 +125,5 @@ async def test_commands_take_a_key_from_the_address_and_never_print_it(tmp_path:
 
         for command in ("ps", "list", "connect open-webui", f"chat {MODEL} hello"):
             assert await succeeds(command, node.ann), command
-        assert [await succeeds("keys list", key) for key in (OWNER, node.ann)] == [True, False]
+        assert [await succeeds("keys renew bob", key) for key in (OWNER, node.ann)] == [True, False]
         assert not await succeeds("ps", node.ann, "no-port")

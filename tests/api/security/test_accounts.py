@@ -122,7 +122,7 @@ async def test_the_homes_secret_admits_commands_and_a_browser(tmp_path: Path, mo
             key = (await command("keys", "add", "phone")).strip()
             assert "phone" in await command("keys", "list", "--api", server.url.replace("127.0.0.1", "localhost"))
             for options in (("--api-key", key), ("--api", other.url)):  # the secret goes to no other address
-                assert await command("keys", "list", *options) == "refused"
+                assert await command("keys", "add", "other", *options) == "refused"
             link = await command("page")
             assert secret_for(server.url) not in link + await command("connect", "curl")
         assert not secret_for(server.url)  # another account may take the port now

@@ -54,6 +54,7 @@ FOR_CLIENTS = {
     "POST /page/failover",
     "POST /documents",
     "GET /name",
+    "GET /usage",
     "GET /stored",
     "DELETE /stored",
 }
@@ -102,6 +103,7 @@ async def keyed(directory: Path, **settings: Any) -> AsyncGenerator[Keyed]:
 async def test_every_route_judges_no_key_a_clients_a_removed_one_and_the_owners(tmp_path: Path) -> None:
     async with keyed(tmp_path) as node:
         assert (await node.ask(OWNER, "DELETE", "/keys/bob")).status_code == 200
+        expired = (await node.ask(OWNER, "POST", "/keys", {"name": "cleo", "expires_in": 0})).json()["key"]
         paths, seen = (await node.ask("", "GET", "/openapi.json")).json()["paths"], set[str]()
 
         async def refusal(key: str, method: str, path: str) -> int:
@@ -115,6 +117,7 @@ async def test_every_route_judges_no_key_a_clients_a_removed_one_and_the_owners(
             for method, operation in operations.items():
                 seen.add(name := f"{method.upper()} {path}")
                 found = [await refusal(key, method, path) for key in ("", node.bob, node.ann, OWNER)]
+                assert await refusal(expired, method, path) == found[1], name
                 is_open = name in OPEN or (path.startswith("/page/") and name not in FOR_CLIENTS)
                 if path == "/page/sign-in":
                     assert found == [401] * 4, "it takes the key from its body"

@@ -60,6 +60,7 @@ SPARING = {
 OTHERS = {
     "this file has its own check": "POST /v1/files, POST /v1/cancel/{request_id}, DELETE /stored",
     "it reads a file as its protocol's chat route does": "POST /v1/messages/count_tokens, POST /tokenize",
+    "test_key_usage.py": "GET /usage, PUT /keys/{name}",
     "tests/api/admin/test_cache.py": "DELETE /cache/chats/{cache_id}",
     "tests/sim/failover/test_stored_files.py": "DELETE /members/{node:path}",
     "tests/node/test_logs.py, and the report in tests/e2e/test_features.py": "GET /logs",

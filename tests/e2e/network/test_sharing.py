@@ -73,6 +73,12 @@ def test_a_key_works_at_another_node_over_https_with_its_own_cache(mesh: LocalMe
         assert client.post("/invitation", headers={"x-api-key": key}).status_code == 403
         for command in (["list"], ["ps"], ["connect", "claude"]):
             assert MODEL in run(mesh, "ben", *command, "--api-key", key)
+        (listed,) = json.loads(run(mesh, "ada", "keys", "list", "--json"))["keys"]
+        assert listed["models"][MODEL]["requests"] == listed["generated_tokens"] > 0, "ben has served them"
+        run(mesh, "cleo", "keys", "renew", "phone", "--expires", "now")
+        assert "expired" in client.get("/v1/models", headers={"x-api-key": key}).json()["error"]["message"]
+        run(mesh, "ada", "keys", "renew", "phone", "--expires", "30d")
+        assert f"  {MODEL} " in run(mesh, "ben", "keys", "list", "--api-key", key)
         run(mesh, "cleo", "keys", "remove", "phone")
         assert client.get("/v1/models", headers={"x-api-key": key}).status_code == 401
     mesh.delete_all("ada")

@@ -253,15 +253,19 @@ async def _join_another_mesh(history: RunHistory, rng: random.Random) -> None:
             await household.join(laptop, OTHER_CODE)
 
 
-@action("owner", "POST /keys", "DELETE /keys/{name}")
+@action("owner", "POST /keys", "PUT /keys/{name}", "DELETE /keys/{name}")
 async def _replace_key(history: RunHistory, rng: random.Random) -> None:
-    """Remove the first guest's key, which deletes that guest's data, and add a key for another."""
+    """Let the first guest's key expire, and renew it. Then remove it with its data, and add a key for another guest."""
     laptop = history.entry(rng)
     if (key := history.key_names.pop("ann", None)) is None:
         return
     history.keys.remove(key)
     with history.disturbing("remove a key"):
         history.removed_keys.append(key)
+        for seconds, wrong in ((0, 200), (10**8, 401)):
+            if (await _command(history, laptop, "PUT", "/keys/ann", {"expires_in": seconds})).status == 200:
+                reply = await laptop.call("GET", "/usage", key=key)
+                history.require(reply.status != wrong, "text", f"a key that expires in {seconds} s got {wrong}")
         start = shared_time()
         held = [each for each in history.objects if each.key == key and not may_be_deleted(history, each)]
         reply = await _command(history, laptop, "DELETE", "/keys/ann")
