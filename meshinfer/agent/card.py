@@ -141,7 +141,8 @@ async def refresh_card(
             scanned, scanned_at = state, trio.current_time()
             await announce_models(own_card, store, parts)
             own_card.update(extras=await trio.to_thread.run_sync(installed_extras))
-        reports = {report.model_id: report for report in (*noted, *transfers.reports())}
+        of_commands = (each for each in noted if not transfers.is_stopping(each.model_id))
+        reports = {report.model_id: report for report in (*of_commands, *transfers.reports())}
         own_card.update(transfers=tuple(reports.values())[:TRANSFERS_ON_CARD])
         if trio.current_time() >= polled_at + LOOK_SECONDS:
             polled_at = trio.current_time()

@@ -23,7 +23,7 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.models.disk import paths_like
-from meshinfer.system.files import move, read_file, write_atomically
+from meshinfer.system.files import move, read_file, remove, write_atomically
 from meshinfer.topology.card import TransferReport
 from meshinfer.wire.codec import decode, encode
 
@@ -193,6 +193,12 @@ def noted(model_id: ModelId, root: Path, progress: Callable[[Progress], None]) -
                 move(new, root / _FILE)
 
     return note
+
+
+def forget_progress(root: Path) -> None:
+    """Stop listing the pull into the directory `root` as running. A pull that still runs notes its progress again."""
+    with suppress(OSError):
+        remove(root / _FILE)
 
 
 def running_pulls(store: Path) -> tuple[TransferReport, ...]:

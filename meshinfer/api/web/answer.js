@@ -19,6 +19,8 @@ export const PHASES = {
 
 // A busy machine delivers tokens in bursts, so a shorter time gives no speed. base/units.py has the same limit.
 const LEAST_TIMED_SECONDS = 0.5;
+// This warning is for the authors of programs. Here a dropped message or a changed option has its own notice, or was meant.
+const CACHE_MISS = "prefix cache miss";
 const RECONNECTING = "Reconnecting";
 
 /**
@@ -105,7 +107,7 @@ export async function ask(body, signal, update, begun) {
     finish = choice?.finish_reason ?? finish;
     const changes = content || reasoning ? ofText(content, reasoning) : {};
     if (event.dropped_messages) changes.dropped = event.dropped_messages;
-    if (event.warnings) changes.warnings = [...new Set([...(answer.warnings ?? []), ...event.warnings])];
+    if (event.warnings) changes.warnings = [...new Set([...(answer.warnings ?? []), ...event.warnings])].filter((text) => !text.startsWith(CACHE_MISS));
     if (event.usage) {
       tokens = event.usage.completion_tokens;
       used = event.usage.total_tokens;

@@ -109,14 +109,14 @@ export function useAttachments(first, model, onRefusal) {
 }
 
 /** The attachments above the input field, with every refusal and notice. `onRetry` reads one again, with its `pages`. */
-export function Attachments({ attachments, due, isLong, onRemove, onRetry }) {
+export function Attachments({ attachments, due, isLong, onRemove, onRetry, onShorten }) {
   const settled = attachments.filter((one) => !due.includes(one));
   const pictures = settled.filter((one) => isRead(one) && !isDocument(one));
   const files = attachments.filter((one) => due.includes(one) || isDocument(one));
   const remove = (one) => html`<button type="button" class="quiet" aria-label=${`Remove ${one.name}`} onClick=${() => onRemove(one)}><${Icon} name="close" /></button>`;
   const refusal = (one) => html`<div class="problem" role="alert" key=${one.id}>
     <${Icon} name="warning" /><p>${one.problem}</p><${Pages} attachment=${one} isShown onChoose=${onRetry} />
-    ${one.shorter && one.source && html`<button type="button" onClick=${() => onRetry({ ...one, pages: one.shorter })}>Use only those</button>`}
+    ${one.shorter && one.source && html`<button type="button" onClick=${onShorten}>Use only those</button>`}
     ${one.mayRetry && one.source && html`<button type="button" onClick=${() => onRetry(one)}>Try again</button>`}${remove(one)}
   </div>`;
   const file = (one) => html`<li key=${one.id}>
@@ -149,6 +149,12 @@ function Pages({ attachment, isShown, onChoose }) {
   </label>`;
 }
 
+/** What the `pages` of a sent document are, such as "page" or "slides". Its text begins with the label of the first. */
+function chosenKind({ text, pages }) {
+  const [kind] = text.slice(0, 80).toLowerCase().match(/\b(page|slide|sheet|part|message)\b/) ?? ["page"];
+  return /[-,]/.test(pages) ? `${kind}s` : kind;
+}
+
 /** A document's name. It opens to show what the model gets, which is rendered only then, because it may be long. */
 export function File({ file, images }) {
   const [isOpen, setOpen] = useState(false);
@@ -156,9 +162,9 @@ export function File({ file, images }) {
   useEffect(() => {
     if (isOpen) element.current.scrollIntoView({ block: "nearest" });
   }, [isOpen]);
-  const sizes = [file.pages && !file.source && `only ${file.pages}`, (file.text || images.length === 0) && `${bytes(sizeOf(file))} of text`, images.length > 0 && count(images.length, "image")];
+  const sizes = [file.pages && !file.source && `only ${chosenKind(file)} ${file.pages}`, (file.text || images.length === 0) && `${bytes(sizeOf(file))} of text`, images.length > 0 && count(images.length, "image")];
   return html`<details class="file" ref=${element} onToggle=${(event) => setOpen(event.target.open)}>
-    <summary title="Show what the model gets"><${Icon} name="file" /><span>${file.name}</span> <small>${sizes.filter(Boolean).join(", ")}</small><${Icon} name="next" /></summary>
+    <summary title="Show what the model gets"><${Icon} name="file" /><span title=${file.name}>${file.name}</span> <small>${sizes.filter(Boolean).join(", ")}</small><${Icon} name="next" /></summary>
     ${isOpen && file.text && html`<pre tabindex="0" dir="auto" role="group" aria-label=${`Text of ${file.name}`}>${file.text}</pre>`}
     ${isOpen && html`<${Thumbnails} images=${images} />`}
   </details>`;

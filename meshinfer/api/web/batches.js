@@ -1,6 +1,8 @@
 // The section that shows the caller's batches and others' running ones, and cancels them. It polls only while it is shown.
 
-import { call } from "./api.js";
+import { call, send } from "./api.js";
+import { Code } from "./code.js";
+import { download } from "./download.js";
 import { ago, count, seconds, shortModel } from "./format.js";
 import { html, said, useState } from "./html.js";
 import { nodeTime } from "./live.js";
@@ -57,7 +59,19 @@ function Batch({ batch, cancel }) {
     ${status in RUNNING && total > 0 && html`<progress value=${done / total} aria-label="Finished requests" />`}
     <p>${facts.filter(Boolean).join(" · ")} <small>${shortModel(batch.model ?? "")} · started ${ago(batch.created_at, nodeTime())}</small></p>
     ${note && html`<p class="hint">${said(note)}</p>`}
+    ${!(status in RUNNING) && (batch.output_file_id || batch.error_file_id) && html`<${Results} batch=${batch} />`}
   </li>`;
+}
+
+/** The ways to collect an ended batch: the command, which writes a table on the laptop that has the input, or its files. */
+function Results({ batch }) {
+  const { run, busy, failure } = useAction();
+  const get = (kind, id) => run(async () => download(await (await send("GET", `v1/files/${id}/content`)).blob(), `${batch.id.slice(0, 14)}.${kind}.jsonl`));
+  const files = [["results", batch.output_file_id], ["errors", batch.error_file_id]].filter(([, id]) => id);
+  return html`<p class="hint">This command writes its results:</p>
+    <${Code} language="text" text=${`meshinfer batch collect ${batch.id}`} />
+    <div class="row actions">${files.map(([kind, id]) => html`<button type="button" disabled=${busy} onClick=${() => get(kind, id)}>Download the ${kind}</button>`)}</div>
+    <${Problem} ...${failure} />`;
 }
 
 /** The input file's name, which `meshinfer batch` sends, or the start of the id. Only the sender gets the name. */

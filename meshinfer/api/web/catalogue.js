@@ -85,7 +85,7 @@ export function Catalogue() {
 
   // A model's best form depends on the nodes, their engines, and the mesh's models and pulls, so refetch when these
   // change.
-  const nodes = Object.entries(live.nodes).map(([id, node]) => [id, node.engines, node.devices?.length]);
+  const nodes = Object.entries(live.nodes).map(([id, node]) => [id, node.paused, node.engines, node.devices?.length]);
   const meshState = JSON.stringify([live.connection, nodes, Object.keys(live.models), unfinishedPulls(live)]);
   useEffect(() => {
     if (live.connection !== "open") return;

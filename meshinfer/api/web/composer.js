@@ -4,6 +4,7 @@ import { Attachments, isDocument, messageFields, useAttachments, withAdded } fro
 import { Camera } from "./camera.js";
 import { ContextMeter, useContextUse } from "./context_meter.js";
 import { keepDraft, readDraft } from "./drafts.js";
+import { isFocusFree } from "./focus.js";
 import { listed, shortModel } from "./format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
@@ -43,8 +44,7 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
   }, []);
   useEffect(() => {
     // The start and the end of a response remove or disable the button that has the focus.
-    const { activeElement: focused, body } = document;
-    if (HAS_KEYBOARD && (focused === body || focused.disabled) && !getSelection().toString()) field.current.focus();
+    if (HAS_KEYBOARD && isFocusFree() && !getSelection().toString()) field.current.focus();
   }, [busy]);
   useLayoutEffect(() => {
     keepDraft(draft, { content: text, attachments });
@@ -92,6 +92,20 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
     if (isSent && !waits && !use.isTooLong) submit(); // a message that is too long stays, with its warning
     if (!waits) setSent(false);
   }, [waits, isSent]);
+  // Pages that are typed but not yet applied come first. The document is shortened once it has been read with them.
+  const [isShortening, setShortening] = useState(false);
+  const shorten = () => {
+    field.current.focus();
+    setShortening(true);
+  };
+  useLayoutEffect(() => {
+    if (!isShortening || waits) return;
+    const refused = attachments.filter((one) => one.shorter && one.source).map((one) => ({ ...one, pages: one.shorter }));
+    (refused.length > 0 ? refused : use.shorter).forEach(retry);
+    setShortening(false);
+  }, [waits, isShortening]);
+  // Leaving the field for pages reads the document again, which would remove these buttons in the middle of a click.
+  const onMouseDown = (event) => event.target.closest(".attached button, .notice button") && event.preventDefault();
   const onKeyDown = (event) => {
     // Ignore keys during IME composition (Chinese or Japanese input), where Enter confirms a word. Safari signals
     // composition only by the key code 229.
@@ -113,10 +127,10 @@ export function Composer({ model, earlier, toVision, draft, initial, early, disa
     if (pasted) setAttachments((known) => withAdded(known, [{ name: unusedName(known), text: pasted, images: [], notices: [] }]));
     else add(copied);
   };
-  return html`<form class=${isOver ? "composer over" : "composer"} onSubmit=${submit}>
+  return html`<form class=${isOver ? "composer over" : "composer"} onSubmit=${submit} onMouseDown=${onMouseDown}>
     ${unseen.length > 0 && html`<${Problem} error=${{ message: withoutVision(model, unseen) }} sentence=${withoutVision(model, unseen)} fix=${toVision} />`}
-    <${Attachments} attachments=${attachments} due=${due} isLong=${use.isTooLong} onRemove=${remove} onRetry=${retry} />
-    ${use.warning && html`<p class="notice" role="status">${use.warning}${use.shorter && html` <button type="button" onClick=${() => retry(use.shorter)}>Use only those</button>`}</p>`}
+    <${Attachments} attachments=${attachments} due=${due} isLong=${use.isTooLong} onRemove=${remove} onRetry=${retry} onShorten=${shorten} />
+    ${use.warning && html`<p class="notice" role="status">${use.warning}${use.shorter.length > 0 && html` <button type="button" onClick=${shorten}>Use only those</button>`}</p>`}
     <${Choose} what=${kinds} disabled=${disabled} onChoose=${add} />
     ${takesImages && !disabled && !early && html`<${Camera} onTake=${add} />`}
     <textarea

@@ -93,7 +93,7 @@ export function Connect({ id }) {
       <${Code} text=${fill(template, values, language)} language=${language} />
       ${hint && html`<p>${fill(hint, { ...values, key: `'${escaped(key, shell)}'` })}</p>`}
       ${address === nameUrl && html`<p>The mesh's name still works when a laptop is lost. ${NAME_RISK}</p>`}
-      ${keyNeeded && !ownKey && html`<p>Type the key with which you signed in. The node does not send it to browsers.</p>`}
+      ${keyNeeded && !ownKey && html`<p>${isClient ? "Type the key with which you signed in." : "Add a key for the program below, or type this node's API key."} The node does not send keys to browsers.</p>`}
     </section>
     ${updatedAt > 0 && html`<${isClient ? OwnUsage : Keys} />`}
   </div>`;

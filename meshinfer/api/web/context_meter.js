@@ -2,7 +2,7 @@
 
 import { isDocument, isRead } from "./attachments.js";
 import { BYTES_PER_TOKEN, canCount, countTokens, fitting, roomIn, sizeOf, withFiles } from "./files.js";
-import { count, shortModel } from "./format.js";
+import { count, listed, shortModel } from "./format.js";
 import { html, useEffect, useMemo, useState } from "./html.js";
 import { contextOf } from "./live.js";
 
@@ -27,7 +27,7 @@ function sentTokens(messages, model) {
 
 /**
  * Returns `{context, used, isExact, warning, isTooLong, isCounting, shorter}` for a chat with an unsent `text` and `attachments`.
- * `shorter` is the longest document with the `pages` that would fit, if the message is too long.
+ * `shorter` lists the documents to cut, each with the `pages` that would fit, if the message is too long.
  * `isCounting` means that the attachments may turn out too long. `context` is null while it is unknown.
  */
 export function useContextUse(model, messages, text, attachments) {
@@ -51,12 +51,28 @@ export function useContextUse(model, messages, text, attachments) {
   const isCounting = mayCount && !known && attachedBytes > (context ?? 0); // A token has at least one byte.
   const isOver = (tokens) => read.length > 0 && !isCounting && context !== null && tokens > context;
   const tokensOf = (one) => (one.text.length / attached.length) * (unsent - estimate(text, images)) + one.images.length * IMAGE_TOKENS;
-  const [longest] = isOver(unsent) ? read.filter((one) => one.source && isDocument(one)).sort((one, other) => tokensOf(other) - tokensOf(one)) : [];
-  const fit = longest && fitting(longest, 1 - (unsent - roomIn(context)) / tokensOf(longest));
+  const documents = read.filter(isDocument);
+  const cuts = isOver(unsent) ? cutsOf(documents, tokensOf, unsent - roomIn(context)) : [];
   const warning = isOver(unsent)
-    ? `This message has about ${count(unsent, "token")}, and ${shortModel(model)} takes ${context.toLocaleString("en")}. ${fit?.sentence ?? "Remove a file, or choose a model with a longer context."}`
+    ? `This message has about ${count(unsent, "token")}, and ${shortModel(model)} takes ${context.toLocaleString("en")}. ${cuts.map((one) => one.sentence).join(" ") || adviceOn(documents)}`
     : isOver(used) && "With this message the chat outgrows the context. Its oldest messages are dropped; if its documents do not fit, start a new chat.";
-  return { context, used, isExact: sent.isExact && unsent === 0, warning, isTooLong: isOver(unsent), isCounting, shorter: fit && { ...longest, pages: fit.pages } };
+  return { context, used, isExact: sent.isExact && unsent === 0, warning, isTooLong: isOver(unsent), isCounting, shorter: cuts };
+}
+
+/** The documents to cut so that `excess` tokens go. Short ones stay whole, and the others share the rest. Empty if that fails. */
+function cutsOf(documents, tokensOf, excess) {
+  const waiting = documents.filter((one) => one.source).sort((one, other) => tokensOf(one) - tokensOf(other));
+  let room = waiting.reduce((sum, one) => sum + tokensOf(one), -excess);
+  while (waiting.length > 0 && tokensOf(waiting[0]) <= room / waiting.length) room -= tokensOf(waiting.shift());
+  const fits = waiting.map((one) => fitting(one, room / waiting.length / tokensOf(one)));
+  return fits.every(Boolean) ? waiting.map((one, index) => ({ ...one, ...fits[index] })) : [];
+}
+
+/** What to do about a message that the page cannot shorten. It has no file of a message that was sent before a reload. */
+function adviceOn(documents) {
+  const lost = documents.filter((one) => !one.source && !one.name.startsWith("Pasted text ")).map((one) => one.name);
+  if (lost.length > 0) return `To choose pages, remove ${listed(lost)} and add ${lost.length > 1 ? "them" : "it"} again. Or choose a model with a longer context.`;
+  return `${documents.some((one) => one.allSections?.length > 1) ? "Choose fewer pages, remove" : "Remove"} a file, or choose a model with a longer context.`;
 }
 
 export function ContextMeter({ context, used, isExact }) {

@@ -25,12 +25,13 @@ async function write(text) {
     await navigator.clipboard.writeText(text);
     return true;
   } catch {
-    const area = document.createElement("textarea");
+    const [area, focused] = [document.createElement("textarea"), document.activeElement];
     area.value = text;
     document.body.append(area);
     area.select();
     const copied = document.execCommand("copy");
     area.remove();
+    focused.focus();
     return copied;
   }
 }

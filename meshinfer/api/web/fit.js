@@ -5,7 +5,7 @@ import { call } from "./api.js";
 import { bytes, count, listed, seconds, shortModel, speed } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { Engines, Layers, Pool } from "./layers.js";
-import { nameFurtherNodes, nodeName, useLive } from "./live.js";
+import { nameFurtherNodes, nodeName, planningFacts, useLive } from "./live.js";
 import { ADD_NODE, Problem, useAction } from "./problem.js";
 import { Advice, Assume } from "./what_if.js";
 
@@ -15,9 +15,13 @@ const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, v
 
 /** Request the possible placements and the refusals for these load options, with the `assumed` changes. */
 function preview(options, assumed, signal) {
-  const query = new URLSearchParams([...Object.entries({ ...options, replace: true }), ...assumed.map((one) => ["assume", one])]);
+  const fields = Object.entries({ ...options, replace: true, assume: assumed });
+  const query = new URLSearchParams(fields.flatMap(([name, values]) => [values].flat().map((value) => [name, value])));
   return call("GET", `instance/previews?${query}`, undefined, signal);
 }
+
+/** Identifies a plan across previews, so that the person's choice survives a new one. */
+const shapeOf = (plan) => `${plan.nodes} ${how(plan)}`;
 
 /** Previews how a model would be placed. `canLoad`, set if the mesh has the model's files, adds a Load button. */
 export function Fit({ model, onDone, canLoad = true }) {
@@ -26,29 +30,38 @@ export function Fit({ model, onDone, canLoad = true }) {
   const [onDisk, setOnDisk] = useState(Boolean(model.from_disk));
   const [assumed, setAssumed] = useState([]);
   const [advice, setAdvice] = useState(null);
-  const { nodes } = useLive();
+  const [split, setSplit] = useState(null); // the layers of each laptop by its id, if the person chooses them
+  const live = useLive();
+  const { nodes } = live;
+  const facts = planningFacts(live);
+  const usable = Object.keys(nodes).filter((id) => !nodes[id].paused && !nodes[id].leaving);
+  useEffect(() => setSplit(null), [[...usable].sort().join()]);
   const hasLlama = Object.values(nodes).some((node) => node.engines?.includes("llama"));
   const [answer, setAnswer] = useState({});
-  const [chosen, setChosen] = useState(0);
+  const [shape, setShape] = useState(""); // empty for the best plan
   const [attempt, setAttempt] = useState(0);
   const { run, busy, failure } = useAction();
 
-  const options = given({ model_id: model.model_id, context: Number(context), engine, experts_on_disk: onDisk });
-  const optionsKey = JSON.stringify([options, assumed]);
+  const options = given({ model_id: model.model_id, context: Number(context), engine, experts_on_disk: onDisk, ...(split && splitFields(split)) });
+  const wishes = JSON.stringify([options, assumed]);
+  const optionsKey = wishes + facts.laptops;
+  useEffect(() => setShape(""), [wishes]);
   useEffect(() => {
     const asking = new AbortController();
     // The advice takes longer than the plan, so it follows. If it fails, the plan is still right.
     const advise = () => preview({ ...options, advise: true }, assumed, asking.signal).then((found) => setAdvice(found.advice), () => {});
     setAdvice(null);
     preview(options, assumed, asking.signal).then(
-      (found) => (nameFurtherNodes(found.further_nodes), setAnswer({ ...found, optionsKey }), setChosen(0), advise()),
+      (found) => (nameFurtherNodes(found.further_nodes), setAnswer({ ...found, optionsKey }), advise()),
       (error) => error.name !== "AbortError" && setAnswer({ error }),
     );
     return () => asking.abort();
-  }, [optionsKey, attempt]);
+  }, [optionsKey, facts.all, attempt]);
 
   const plans = (answer.previews ?? []).filter((preview) => !preview.error);
   const refusals = (answer.previews ?? []).filter((preview) => preview.error);
+  const chosen = Math.max(0, plans.findIndex((one) => shapeOf(one) === shape));
+  const setChosen = (index) => setShape(index > 0 ? shapeOf(plans[index]) : "");
   const plan = plans[chosen];
   const isCurrent = answer.optionsKey === optionsKey; // false while the plans for the previous options are still displayed
   // For the best plan, post only the options, so that the planner may move the model when the mesh changes. Posting an
@@ -56,14 +69,14 @@ export function Fit({ model, onDone, canLoad = true }) {
   const wanted = () => (chosen > 0 ? { placement: plan.placement } : options);
   const load = () => run(() => call("POST", "instance", { ...wanted(), replace: true, remember: true }).then(onDone));
   const away = Object.entries(answer.further_nodes ?? {}).filter(([id]) => !id.startsWith("assumed-")).map(([, name]) => name);
-  const automatic = { label: "Choose automatically", act: () => setContext("") };
+  const automatic = { label: "Choose automatically", act: () => (setContext(""), setSplit(null)) };
   const result = () => {
     if (answer.error) {
       const sentence = answer.error.code === "peer_lost" && !canLoad ? "The hub cannot be reached." : undefined;
       return html`<${Problem} error=${answer.error} model=${model.model_id} sentence=${sentence} retry=${() => setAttempt(attempt + 1)} />`;
     }
     if (plan) return html`<${Plan} plan=${plan} />`;
-    if (refusals.length > 0) return html`<${Refusals} refusals=${refusals} fix=${context ? automatic : ADD_NODE} />`;
+    if (refusals.length > 0) return html`<${Refusals} refusals=${refusals} fix=${context || split ? automatic : ADD_NODE} />`;
     return html`<p class="waiting">Calculating …</p>`;
   };
   return html`<div class="fit">
@@ -89,6 +102,8 @@ export function Fit({ model, onDone, canLoad = true }) {
         Leave some experts on the disk
       </label>`}
       ${plans.length > 1 && html`<${Places} plans=${plans} chosen=${chosen} onChange=${setChosen} name=${model.model_id} />`}
+      ${(split || (canLoad && usable.length > 1 && plan && !plan.placement.embedder)) &&
+      html`<${Split} split=${split} onChange=${setSplit} first=${() => byMemory(plan.placement.layer_count, usable, nodes)} />`}
       <${Assume} assumed=${assumed} away=${away} onChange=${setAssumed} />
     </div>
     <div class="fit-result">
@@ -119,6 +134,41 @@ function Places({ plans, chosen, onChange, name }) {
       </label>`,
     )}
   </fieldset>`;
+}
+
+/** Divide layers among laptops in proportion to their memory. */
+function byMemory(layers, ids, nodes) {
+  const upTo = (end) => ids.slice(0, end).reduce((sum, id) => sum + nodes[id].memory_bytes, 0);
+  const cut = (end) => Math.round((layers * upTo(end)) / (upTo(ids.length) || 1));
+  return Object.fromEntries(ids.map((id, index) => [id, cut(index + 1) - cut(index)]));
+}
+
+function splitFields(split) {
+  const ids = Object.keys(split).filter((id) => split[id] > 0);
+  return { nodes: ids, layers: ids.map((id) => `${id}=${split[id]}`) };
+}
+
+/** Lets a person choose each laptop's layers. The following laptops make up for a change, so that the sum stays. */
+function Split({ split, first, onChange }) {
+  const ids = Object.keys(split ?? {});
+  const total = ids.reduce((sum, id) => sum + split[id], 0);
+  const set = (index, typed) => {
+    const next = { ...split, [ids[index]]: Math.min(total, Math.max(0, Math.round(typed))) };
+    let surplus = split[ids[index]] - next[ids[index]];
+    for (const id of [...ids.slice(index + 1), ...ids.slice(0, index)]) {
+      const change = Math.max(surplus, -next[id]);
+      next[id] += change;
+      surplus -= change;
+    }
+    onChange(next);
+  };
+  return html`<label class="choice">
+      <input type="checkbox" checked=${split !== null} onChange=${(event) => onChange(event.target.checked ? first() : null)} />
+      Split it across the laptops myself
+    </label>
+    ${ids.map((id, index) => html`<label key=${id}>Layers on ${nodeName(id)}
+      <input type="number" min="0" max=${total} value=${split[id]} onInput=${(event) => set(index, Number(event.target.value))} />
+    </label>`)}`;
 }
 
 function SharedPrefill({ helper_ids: helpers, prompt_tokens: tokens, seconds: shared, alone_seconds: alone }) {

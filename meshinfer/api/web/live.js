@@ -127,6 +127,19 @@ async function askFound(signal) {
   if (found) publish({ found: Object.fromEntries(found.map(({ root, meshinfer }) => [root, { model_id: root, program: meshinfer.program }])) });
 }
 
+/** A node's free memory. Layers that wait for a lost laptop reserve nothing, but they are still in its memory. */
+export function freeBytes(id) {
+  const waiting = Object.values(state.instances).flatMap((one) => one.seats).filter((seat) => seat.node_id === id && !seat.promised_bytes);
+  return Math.max(0, waiting.reduce((free, seat) => free - (seat.resident_bytes ?? 0), state.nodes[id].memory_free_bytes));
+}
+
+/** Text that changes when the planner may place a model otherwise. `laptops` ignores their memory, and `all` its jitter. */
+export function planningFacts({ nodes, connection }) {
+  const each = (facts) => JSON.stringify([connection, Object.keys(nodes).sort().map((id) => [id, nodes[id].paused, nodes[id].leaving, facts(nodes[id])])]);
+  const coarse = (size) => Math.round(8 * Math.log2(size + 1));
+  return { laptops: each(() => null), all: each((node) => [node.engines, coarse(node.memory_bytes), coarse(node.memory_free_bytes)]) };
+}
+
 const furtherNames = {};
 
 /** Remember the names, by id, of laptops that a preview knows but the live mesh lacks. */

@@ -2,9 +2,9 @@
 
 import { call } from "./api.js";
 import { bytes, count, listed, percent, shortModel, timeLeft } from "./format.js";
-import { html, said, useState } from "./html.js";
+import { html, said, useEffect, useState } from "./html.js";
 import { Engines, Interruption, Layers, Pool, useInstanceState } from "./layers.js";
-import { nodeName, useLive } from "./live.js";
+import { nodeName, planningFacts, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 
 export function Loaded() {
@@ -31,6 +31,7 @@ function otherChoice(best) {
 /** Shows the planner's reason for the placement. The planner is queried only when the user opens the details. */
 function Why({ instance }) {
   const [reason, setReason] = useState("");
+  const [isOpen, setOpen] = useState(false);
   const { run, failure } = useAction();
   const ask = async () => {
     const { context_tokens: context, concurrency } = instance.placement;
@@ -39,7 +40,8 @@ function Why({ instance }) {
     if (instance.placement.embedder && !best.error) return setReason("it runs whole on one node, and on further nodes while there is much to index");
     setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
   };
-  return html`<details onToggle=${(event) => event.currentTarget.open && run(ask)}>
+  useEffect(() => void (isOpen && run(ask)), [isOpen, layout(instance), planningFacts(useLive()).laptops]);
+  return html`<details onToggle=${(event) => setOpen(event.currentTarget.open)}>
     <summary>Why there?</summary>
     ${failure ? html`<${Problem} ...${failure} />` : html`<p class="hint">${reason ? said(reason) : "Asking the planner …"}</p>`}
   </details>`;

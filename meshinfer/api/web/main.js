@@ -4,10 +4,11 @@
 import { Chat } from "./chat.js";
 import { Connection } from "./connection.js";
 import { deleteOldSources } from "./drafts.js";
+import { keepFocus } from "./focus.js";
 import { bytes, count } from "./format.js";
 import { html, render, useEffect, useRef, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { reconnect, start, useLive } from "./live.js";
+import { freeBytes, reconnect, start, useLive } from "./live.js";
 import { resumeResponses } from "./running.js";
 import { finishSignOut, LinkProblem, SignIn, signInByLink, signOut } from "./sign_in.js";
 
@@ -91,7 +92,7 @@ const DOTS = { open: "good", connecting: "" };
 function Status() {
   const { nodes, members, interruptions, connection, isClient } = useLive();
   const cards = Object.values(nodes);
-  const free = cards.reduce((sum, node) => sum + (node.paused ? 0 : node.memory_free_bytes), 0);
+  const free = Object.keys(nodes).reduce((sum, id) => sum + (nodes[id].paused ? 0 : freeBytes(id)), 0);
   const isOpen = connection === "open";
   const isWaiting =
     isOpen &&
@@ -140,4 +141,5 @@ await signInByLink();
 start();
 resumeResponses();
 deleteOldSources();
+keepFocus(document.getElementById("app"));
 render(html`<${App} />`, document.getElementById("app"));

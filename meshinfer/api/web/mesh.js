@@ -4,7 +4,7 @@ import { Cache } from "./cache.js";
 import { ago, bandwidth, bytes, count, percent, seconds } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
-import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
+import { freeBytes, inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { Losses } from "./losses.js";
 import { Pause } from "./pause.js";
 import { Picture } from "./picture.js";
@@ -58,7 +58,7 @@ export function Mesh() {
                 ([id, node]) => html`<tr key=${id}>
                 <th scope="row"><span class="name"><i class=${`swatch ${nodeColour(id)}`} />${nodeName(id)}</span>${id === nodeId && html` <small>this node</small>`}${node.paused && html` <span class="tag busy">paused</span>`}${mixed && html` <small>${system(node)}</small>`}</th>
                 <td data-label="Computes on">${node.accelerator}${(node.devices ?? []).filter((device) => device.id !== "CPU").map((device) => html`<${Gpu} key=${device.id} device=${device} />`)}</td>
-                <td data-label="Memory free">${bytes(node.memory_free_bytes)} <small>of ${bytes(node.memory_bytes)}</small></td>
+                <td data-label="Memory free">${bytes(freeBytes(id))} <small>of ${bytes(node.memory_bytes)}</small></td>
                 <td data-label="Other load">${percent(node.load)}</td>
                 <td data-label="Layers">${held(instances, id) || "none"}</td>
               </tr>`,
@@ -100,7 +100,7 @@ function held(instances, id) {
 const ON_WINDOWS = "The cause is usually Defender Firewall or a public network. `meshinfer doctor` there prints the remedy.";
 
 function Away() {
-  const { members, nodes, links } = useLive();
+  const { members, nodes, links, nodeId } = useLive();
   const [, redraw] = useState(0);
   const away = Object.entries(members);
   const leaving = Object.entries(nodes).filter(([, node]) => node.leaving);
@@ -117,9 +117,10 @@ function Away() {
       ${leaving.map(([id]) => html`<li class="card" key=${id}><h3>${nodeName(id)} <span class="tag busy">is leaving</span></h3><p>Others take over its layers.</p></li>`)}
       ${away.map(([id, member]) => {
         const [tone, words] = AWAY[member.state] ?? ["", member.state];
+        const toResume = id === nodeId ? "You can resume it below." : `\`meshinfer resume\` on ${nodeName(id)} ends the pause.`;
         return html`<li class="card" key=${id}>
           <h3>${nodeName(id)} <span class=${`tag ${tone}`}>${words}</span></h3>
-          <p>${said(member.cause)} <small>${ago(member.since, nodeTime())}</small></p>
+          <p>${said(member.state === "paused" ? toResume : member.cause)} <small>(began ${ago(member.since, nodeTime())})</small></p>
         </li>`;
       })}
       ${blocked.map(

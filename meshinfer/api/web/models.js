@@ -53,6 +53,11 @@ function Held({ model, onDeleted }) {
   const holders = [...new Set([...model.node_ids, ...Object.keys(model.part_bytes)])];
   const isHere = holders.includes(nodeId);
   const part = (id) => id in model.part_bytes && `: ${bytes(model.part_bytes[id])} of them`;
+  const places = listed(holders.map(nodeName));
+  const onlyThere = !isHere && failure?.error.code === "model_not_found" && {
+    sentence: `${shortModel(model.model_id)} was pulled on ${places}, and can be deleted only there.`,
+    fix: { copy: `meshinfer rm ${model.model_id}` },
+  };
   const remove = () => {
     const name = shortModel(model.model_id);
     const isElsewhere = model.node_ids.some((id) => id !== nodeId && !part(id));
@@ -64,7 +69,9 @@ function Held({ model, onDeleted }) {
     const question =
       users.length > 0
         ? `Delete ${name} from the list of models? Its weights stay for ${listed(users)}.`
-        : `Delete ${name} from this node, and its automatic copies from other nodes?${unloads} ${last}`;
+        : !isHere
+          ? `${name} is only on ${places}. Delete the copies that were fetched automatically?${unloads} A copy that was pulled there stays.`
+          : `Delete ${name} from this node, and its automatic copies from other nodes?${unloads} ${last}`;
     if (!confirm(question)) return;
     const path = model.model_id.split("/").map(encodeURIComponent).join("/");
     run(async () => onDeleted(await call("DELETE", `models/${path}`)));
@@ -88,7 +95,7 @@ function Held({ model, onDeleted }) {
       ${(!isHere || part(nodeId)) && html`<${Pull} model=${model.model_id} label="Copy to this node" />`}
       <button type="button" class="quiet" disabled=${busy} aria-label=${`Delete ${shortModel(model.model_id)}`} onClick=${remove}><${Icon} name="trash" />Delete</button>
     </div>
-    <${Problem} ...${failure} model=${model.model_id} />
+    <${Problem} ...${failure} ...${onlyThere} model=${model.model_id} />
     ${open && html`<${Fit} model=${model} onDone=${() => setOpen(false)} />`}
   </li>`;
 }

@@ -5,7 +5,7 @@ import { html, useMemo, useSize, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { Interruption, joinedSeats, Layers, useInstanceState } from "./layers.js";
 import { arrange, between } from "./layout.js";
-import { inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
+import { freeBytes, inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
 import { activityOf, hopsOf } from "./traffic.js";
 
 const MOST_MODELS = 3; // maximum number of models drawn on one laptop
@@ -59,7 +59,7 @@ function heldBy(id, instances) {
 
 function Laptop({ id, live, held, style }) {
   const node = live.nodes[id];
-  const used = node.memory_bytes ? 1 - node.memory_free_bytes / node.memory_bytes : 0;
+  const used = node.memory_bytes ? 1 - freeBytes(id) / node.memory_bytes : 0;
   const [transfer] = node.transfers;
   const absence = node.leaving ? "leaving" : node.paused ? "paused" : "";
   const trouble = absence || (live.members[id] ? "silent" : node.warning ? "warning" : "");
@@ -79,7 +79,7 @@ function Laptop({ id, live, held, style }) {
         ${held.length === 0 && html`<small>no layers</small>`}
       </div>
       <div class="memory"><i style=${{ width: `${used * 100}%` }} /></div>
-      <small>${bytes(node.memory_free_bytes)}<span class="total"> of ${bytes(node.memory_bytes)}</span> free</small>
+      <small>${bytes(freeBytes(id))}<span class="total"> of ${bytes(node.memory_bytes)}</span> free</small>
     </div>
   </div>`;
 }

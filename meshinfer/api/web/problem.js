@@ -9,6 +9,7 @@ export const ADD_NODE = { label: "Add a laptop", href: "#/connect/add" };
 const SEE_MODELS = { label: "Choose another model", href: "#/models" };
 const NEW_CHAT = { label: "Start a new chat", href: "#/chat" };
 const DOCTOR = { copy: "meshinfer doctor" };
+const FINAL = [400, 403, 404, 413]; // The same request would get the same status again.
 const MOST_CHARACTERS = 200; // maximum length of a summary: four lines on a phone
 
 /**
@@ -91,7 +92,8 @@ export function Problem({ error, model, sentence, fix, retry, role = "alert", ad
   const { summary, command } = error.summary ? error : fieldsOfText(message);
   const [words, usualFix] = known(error);
   const shown = sentence ?? words?.(model ? shortModel(model) : "this model", node) ?? ended(summary);
-  const chosen = fix ?? usualFix ?? (retry ? { label: "Try again", act: retry } : command ? { copy: command } : DOCTOR);
+  const isFinal = FINAL.includes(error.status) && reason !== "needs_token";
+  const chosen = fix ?? usualFix ?? (retry && !isFinal ? { label: "Try again", act: retry } : command ? { copy: command } : !isFinal && DOCTOR);
   const hasMore = shown.replace(/\.$/, "") !== message.replace(/\.$/, "");
   return html`<div class="problem" role=${role}>
     <${Icon} name="warning" />

@@ -10,19 +10,22 @@ import { Problem, useAction } from "./problem.js";
 const path = (model) => `pulls/${model.split("/").map(encodeURIComponent).join("/")}`;
 
 /**
- * The downloads that were paused or interrupted, by model. An entry becomes null when its download is deleted or resumed.
+ * The downloads that were paused or interrupted, by model. An entry is null while its download resumes.
  * Resuming starts a new pull, which reuses the partial files.
  */
 const paused = new Map();
+let onPausedChange = () => {};
 
 /** Ask the node for the downloads that an earlier page, a command or a restart has interrupted. */
 export function useInterruptedPulls({ connection, pulls }) {
   const [, redraw] = useState(0);
+  onPausedChange = () => redraw((count) => count + 1);
   useEffect(() => {
     const asking = new AbortController();
     const keep = ({ interrupted }) => {
+      for (const [model, entry] of paused) if (entry === null || entry === true) paused.delete(model);
       for (const model of interrupted) paused.set(model, true);
-      redraw((count) => count + 1);
+      onPausedChange();
     };
     if (connection === "open") call("GET", "pulls", undefined, asking.signal).then(keep, () => {});
     return () => asking.abort();
@@ -78,7 +81,12 @@ export function Pull({ model, label, spread, alias }) {
   // Offer a fresh download only after the deletion, which would remove the files of a pull that had already started. A
   // spread download consists of layers on all nodes. They go too, unless they add up to a model.
   const unfinished = spread && !live.models[model] ? path(model).replace("pulls", "models") : `${path(model)}?discard=true`;
-  const forget = () => run(() => call("DELETE", unfinished).finally(() => paused.set(model, null)));
+  const forget = () =>
+    run(async () => {
+      await call("DELETE", unfinished).catch((error) => error.status === 404 || Promise.reject(error));
+      paused.delete(model);
+      onPausedChange();
+    });
   const next = pausedPull ? "Continue" : label;
   return html`
     ${others.map(

@@ -2,7 +2,7 @@
 
 import { call, sendTo } from "./api.js";
 import { forgetTicket, revokeTicket } from "./failover.js";
-import { html, useRef, useState } from "./html.js";
+import { html, said, useEffect, useRef, useState } from "./html.js";
 import { liveState, reconnect, showSignIn } from "./live.js";
 import { Problem } from "./problem.js";
 
@@ -78,6 +78,10 @@ export function SignIn({ onDone }) {
   const [key, setKey] = useState("");
   const [problem, setProblem] = useState(null);
   const field = useRef(null);
+  useEffect(() => {
+    // Tell a guest whose key has expired or was removed why the page has closed.
+    sendTo({ url: "" }, "GET", "api/version").catch((error) => error.reason && setProblem((known) => known ?? error));
+  }, []);
   const submit = async (event) => {
     event.preventDefault();
     try {
@@ -87,6 +91,7 @@ export function SignIn({ onDone }) {
       setProblem(error);
     }
   };
+  const shown = problem ?? linkProblem;
   return html`<main class="sign-in">
     <form class="card" onSubmit=${submit}>
       <img src="page/icon.svg" alt="" width="48" height="48" />
@@ -97,7 +102,7 @@ export function SignIn({ onDone }) {
         <input ref=${field} type="password" autocomplete="current-password" required autofocus value=${key}
           aria-describedby="sign-in-problem" onInput=${(event) => setKey(event.target.value)} />
       </label>
-      <div id="sign-in-problem"><${Problem} error=${problem ?? linkProblem} fix=${{ label: "Type the key", act: () => field.current.select() }} /></div>
+      <div id="sign-in-problem"><${Problem} error=${shown} advice=${shown?.reason && said(`${shown.remedy}.`)} fix=${{ label: "Type the key", act: () => field.current.select() }} /></div>
       <button class="primary">Sign in</button>
     </form>
   </main>`;

@@ -126,6 +126,8 @@ def _indexes(labels: Sequence[str], item: str, name: str) -> Sequence[int]:
     numbers = [index + 1 if kind == "sheet" else int(label.rpartition(" ")[2]) for index, label in enumerate(labels)]
     if item.strip() and (found := _RANGE.fullmatch(item.strip())):
         first, last = int(found[1] or 1), int(found[3] or numbers[-1]) if found[2] else int(found[1])
+        if found[3] and first > last > 0:
+            raise BadInput(f"the range {first}-{last} for {name} runs backwards", do=f"write {last}-{first}")
         if indexes := [index for index, number in enumerate(numbers) if first <= number <= last]:
             return indexes
     names = ", ".join(label.partition(" ")[2] for label in labels[:30])

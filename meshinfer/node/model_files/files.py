@@ -37,7 +37,7 @@ from meshinfer.models.found_descriptions import FoundDescription, FoundDescripti
 from meshinfer.models.manifest import FOR_SEAT, files_digest, has_code, has_gguf
 from meshinfer.models.parts import ModelPart
 from meshinfer.models.pieces import Piece, PieceIndex, bytes_in, needed_by_head, pieces_in
-from meshinfer.models.progress import Progress, ProgressObserver
+from meshinfer.models.progress import Progress, ProgressObserver, forget_progress
 from meshinfer.models.pull_process import pull_in_process
 from meshinfer.models.sources.other_stores import find_model
 from meshinfer.models.store import ModelStore
@@ -202,7 +202,11 @@ class ModelFiles:
         # whose path that process does not have.
         await trio.to_thread.run_sync(self._store.directory.create)
         root, extras = self._store.root, self._cards.mesh_extras()
-        await pull_in_process(model_id, root, progress, check_for_update=check_for_update, mesh_extras=extras)
+        try:
+            await pull_in_process(model_id, root, progress, check_for_update=check_for_update, mesh_extras=extras)
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(forget_progress, self._store.partial(model_id).root)
 
     async def layers_path(
         self,

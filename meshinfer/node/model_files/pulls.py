@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 
 import trio
 
@@ -19,7 +20,7 @@ from meshinfer.base.errors import MeshinferError, NodeLeaving, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.nurseries import TaskHost
 from meshinfer.models.forms import ChosenForm, error_of_both, fallback_note, is_unavailable
-from meshinfer.models.progress import Progress, Stopped, TransferMeter
+from meshinfer.models.progress import RATE_SECONDS, Progress, Stopped, TransferMeter
 from meshinfer.topology.card import TransferReport
 from meshinfer.transport.base import Call, Transport
 from meshinfer.wire.codec import decode, encode
@@ -38,10 +39,16 @@ class Transfer:
 
     def __init__(self, model_id: ModelId) -> None:
         self.model_id = model_id
-        self._meter = TransferMeter()
+        self._meter, self._noted_at = TransferMeter(), 0.0
 
     def note(self, progress: Progress) -> None:
-        self._meter.measure(progress, trio.current_time())
+        self._noted_at = trio.current_time()
+        self._meter.measure(progress, self._noted_at)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether it was cancelled. A stalled download takes seconds to end."""
+        return False
 
     @property
     def progress(self) -> Progress:
@@ -65,11 +72,12 @@ class Transfer:
 
     @property
     def bytes_per_second(self) -> float:
-        """The download rate, or 0 if it is not known yet."""
-        return self._meter.bytes_per_second
+        """The download rate, or 0 if it is not known yet or the download has stalled."""
+        rate = self._meter.bytes_per_second
+        return rate if rate and trio.current_time() < self._noted_at + RATE_SECONDS else 0.0
 
     def report(self) -> TransferReport:
-        return self._meter.report(self.model_id)
+        return replace(self._meter.report(self.model_id), bytes_per_second=round(self.bytes_per_second))
 
 
 class Transfers:
@@ -90,9 +98,12 @@ class Transfers:
     def has(self, model_id: ModelId) -> bool:
         return any(each.model_id == model_id for each in self._running)
 
+    def is_stopping(self, model_id: ModelId) -> bool:
+        return any(each.model_id == model_id and each.is_stopping for each in self._running)
+
     def reports(self) -> tuple[TransferReport, ...]:
         """The transfers that have received bytes, one per model."""
-        found = {each.model_id: each.report() for each in self._running if each.has_begun}
+        found = {each.model_id: each.report() for each in self._running if each.has_begun and not each.is_stopping}
         return tuple(found.values())
 
 
@@ -115,6 +126,10 @@ class Pull(Transfer):
         self.ended = trio.Event()
         self.followers = 0
         self.scope = trio.CancelScope()
+
+    @property
+    def is_stopping(self) -> bool:
+        return self.scope.cancel_called
 
     async def wait(self) -> None:
         """Wait until the model is here. Raises the error of the pull."""
@@ -140,7 +155,7 @@ class Pulls(TaskHost):
         self._by_model: dict[ModelId, Pull] = {}
 
     def all(self) -> tuple[Pull, ...]:
-        return tuple(self._by_model.values())
+        return tuple(each for each in self._by_model.values() if not each.is_stopping)
 
     def begin(
         self, model_id: ModelId, *, in_background: bool, spread: bool = False, chosen: ChosenForm | None = None

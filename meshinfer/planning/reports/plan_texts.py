@@ -57,7 +57,10 @@ def reasons(
     `besides_speed` holds the argument for the first plan and the argument against a faster plan.
     """
     choice = plans[0]
-    why = _why_kept(plans) if is_running else _why_chosen(topology, plans, too_small, _restricting_options(constraints))
+    if is_running:
+        why = _why_kept(topology, plans, too_small)
+    else:
+        why = _why_chosen(topology, plans, too_small, _restricting_options(constraints))
     verdicts = [f"{besides_speed[0]}: {_figures(choice)}" if besides_speed else why]
     for each in plans[1:]:
         if besides_speed and each.objective_seconds <= choice.objective_seconds:
@@ -119,12 +122,25 @@ def _figures(plan: Plan) -> str:
     return f"{speed}, {format_rate(prediction.served_tokens_per_second)} tokens/s for {prediction.concurrency} at once"
 
 
-def _why_kept(plans: Sequence[Plan]) -> str:
+def _none_alone(topology: Topology, too_small: Sequence[Refusal]) -> str:
+    seat = too_small[0].memory[0]
+    return (
+        f"no node holds it alone (the largest, {name(topology, seat.node_id)}, lacks "
+        f"{format_bytes(seat.shortfall_bytes)} for this KV cache); "
+    )
+
+
+def _why_kept(topology: Topology, plans: Sequence[Plan], too_small: Sequence[Refusal]) -> str:
+    why = ""
+    if len(plans[0].memory) == 1:
+        why = f"{name(topology, plans[0].memory[0].node_id)} holds it alone, so no link is needed; "
+    elif too_small and all(len(each.memory) > 1 for each in plans):
+        why = _none_alone(topology, too_small)
     better = min((each.objective_seconds for each in plans[1:]), default=None)
     if better is None or better >= plans[0].objective_seconds:
-        return f"already running, and no other plan is faster: {_figures(plans[0])}"
+        return f"{why}it is already running, and no other plan is faster: {_figures(plans[0])}"
     gain = 1 - better / plans[0].objective_seconds
-    return f"already running, and the fastest other plan is only {gain:.0%} faster: {_figures(plans[0])}"
+    return f"{why}it is already running, and the fastest other plan is only {gain:.0%} faster: {_figures(plans[0])}"
 
 
 def _restricting_options(constraints: Constraints) -> str:
@@ -158,11 +174,7 @@ def _why_chosen(topology: Topology, plans: Sequence[Plan], too_small: Sequence[R
             f"({format_seconds(choice.objective_seconds)} instead of {format_seconds(alone.objective_seconds)}); "
         )
     elif too_small:
-        seat = too_small[0].memory[0]
-        why_several = (
-            f"no node holds it alone (the largest, {name(topology, seat.node_id)}, lacks "
-            f"{format_bytes(seat.shortfall_bytes)} for this KV cache); "
-        )
+        why_several = _none_alone(topology, too_small)
     links = f"{format_seconds(choice.predicted_hop_seconds)} of links per token"
     if objective == "fit":
         return f"{why_several}{len(choice.memory)} nodes are the minimum, in the order with the lowest latency: {links}"

@@ -157,9 +157,11 @@ def test_exactly_the_chosen_pages_are_sent(node: Node, page: Page):
     field(page).press("Enter")
     expect(button(page, "Send")).to_be_disabled()
     page.reload()
-    chosen = choose(page, "1-3,40-60")
-    expect(page.locator(".composer .notice")).to_contain_text("of the 24 pages")
+    chosen = choose(page, "1-30")
+    expect(page.locator(".composer .notice")).to_contain_text("of the 30 pages")
+    expect(chosen).to_be_focused()
     page.reload()
+    chosen.fill("1-3,40-60")
     button(page, "Use only those").click()
     expect(chosen).to_have_value(re.compile(r"^1-3,40-4\d$"))
     last = int(chosen.input_value()[-2:])
@@ -173,14 +175,32 @@ def test_a_refused_message_is_shortened_by_pages_and_its_document_then_stays(nod
     expect(page.locator(".composer .notice")).to_contain_text("would fit")
     button(page, "Send").click()
     button(page, "Shorten the message").click()
+    expect(page.get_by_label("pages of a.pdf to send")).to_be_visible()
+    page.reload()
     choose(page, "7-16")
     for turn in range(4):
         say(node, page, "And then? " * 50, f"fine {turn}")
     expect(page.locator(".message").last).to_contain_text("did not see")
+    expect(page.get_by_text("prefix cache miss")).to_have_count(0)
+    expect(page.locator(".said summary")).to_contain_text("only pages 7-16")
     assert sent_pages(node) == [*range(7, 17)]
     attach(page, ("b.txt", b"word " * 400))
     button(page, "Send").click()
     expect(page.get_by_role("alert").get_by_role("link", name="Start a new chat")).to_be_visible()
+
+
+@pytest.mark.ci
+def test_two_long_documents_share_the_context_and_a_lost_file_gets_advice(page: Page):
+    names = [f"{'a very long name ' * 12}{number}.pdf" for number in (1, 2)]
+    attach(page, *((name, book(20, 4)) for name in names))
+    notice = page.locator(".composer .notice")
+    expect(notice).to_contain_text(re.compile("1.pdf would fit.*2.pdf would fit"))
+    button(page, "Send").click()
+    expect(button(page, "Shorten the message")).to_be_visible()
+    assert page.locator(".said summary").first.evaluate("(name) => name.offsetHeight") < 60
+    page.reload()
+    button(page, "Shorten the message").click()
+    expect(notice).to_contain_text("To choose pages, remove")
 
 
 @pytest.mark.ci

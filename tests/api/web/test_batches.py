@@ -29,4 +29,8 @@ def test_a_batch_is_shown_and_cancelled(
         assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
         card.get_by_role("button", name=f"Cancel {name}").click()
         expect(card).to_contain_text("4 without a result")
-        expect(card.get_by_role("button")).to_have_count(0)
+        expect(card).to_contain_text("meshinfer batch collect batch_")
+        with page.expect_download() as saved:
+            card.get_by_role("button", name="Download the errors").click()
+        assert len(saved.value.path().read_bytes().splitlines()) == 4
+        assert page.evaluate(TOO_WIDE) == []

@@ -65,3 +65,22 @@ def test_escape_closes_the_list_and_stops_a_repeated_response(node: Node, page: 
     expect(button(page, "Stop")).to_be_visible()
     page.keyboard.press("Escape")
     expect(page.get_by_text("Stopped.", exact=True)).to_be_visible()
+
+
+def test_the_focus_stays_near_a_control_that_goes(node: Node, page: Page, screen: str):
+    say(node, page, "one", "A")
+    node.backend.script = Script(answer="B")
+    button(page, "Try again").click()
+    expect(texts(page)).to_have_text(["one", "B"])
+    button(page, "Previous version").press("Enter")
+    expect(page.get_by_role("group", name="Versions")).to_be_focused()
+    page.get_by_label("Options").press("Enter")
+    page.get_by_label("System prompt").press("Escape")
+    expect(page.get_by_label("Options")).to_be_focused()
+    if screen == "narrow":
+        button(page, "Earlier conversations").click()
+    button(page, "Rename one").press("Enter")
+    page.get_by_label("Name of the chat").press("Enter")
+    expect(page.locator(".conversations li")).to_be_focused()
+    button(page, "Delete one").press("Enter")
+    expect(page.locator("main:focus-within")).to_have_count(1)

@@ -143,7 +143,7 @@ def load(page: Page) -> None:
     confirm.click()
     expect(page.get_by_text("ready", exact=True)).to_be_visible(timeout=LONG_MS)
     page.get_by_text("Why there?").click()
-    expect(page.locator("details[open]")).to_contain_text("tokens/s")
+    expect(page.locator("details[open]")).to_contain_text(re.compile("No node holds it alone.*tokens/s"))
 
 
 def chat(page: Page) -> None:

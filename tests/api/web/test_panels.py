@@ -19,9 +19,9 @@ from playwright.sync_api import Route, expect
 from meshinfer.api.admin.recent_warnings import Warned
 from meshinfer.api.backend import MemberEntry, ModelEntry
 from meshinfer.api.security.sign_in import SignInCookies
-from meshinfer.base.errors import PeerLost
+from meshinfer.base.errors import PeerLost, UnknownModel
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.base.units import GIB, MIB
+from meshinfer.base.units import GIB, MIB, format_bytes
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.changes import Change, with_changes
@@ -95,6 +95,27 @@ def test_a_model_is_loaded_and_unloaded(
         assert notice.value.message.startswith("The batch reviews.csv needs")
         assert notice.value.message.endswith(f"will load it again. To end that, run {batch['command']}")
         expect(page.get_by_text("No model is loaded.")).to_be_visible()
+
+
+def test_the_plan_follows_the_laptops_and_can_be_split_by_hand(
+    start_node: Callable[..., Any], open_page: Callable[..., Any]
+):
+    node = start_node(kind=PlanningBackend)
+    with open_page(node, "#/models") as page:
+        page.route("**/instance/previews?*advise=true*", lambda route: route.abort())
+        page.get_by_role("button", name="Load …").click()
+        layers = page.get_by_role("list", name="Layers by node").first
+        expect(layers).to_contain_text("laptop-0")
+        node.run(lambda: node.backend.set_card(NODE_IDS[0], paused=True, draining=True))
+        expect(layers).not_to_contain_text("laptop-0")
+        page.get_by_label("Split it across the laptops").check()
+        page.get_by_label("Layers on laptop-1").fill("1")
+        expect(layers.get_by_role("listitem").filter(has_text="laptop-1")).to_contain_text("layer ")
+        page.get_by_role("button", name="Load", exact=True).press("Enter")
+        expect(page.get_by_text("ready", exact=True)).to_be_visible()
+        expect(page.locator(".model:focus-within")).to_have_count(1)
+        page.unroute_all()
+    assert {*node.backend.instances()[0].placement.node_ids} == {*NODE_IDS[1:]}
 
 
 def test_an_engine_can_be_chosen_once_a_node_has_a_second_one(
@@ -210,6 +231,11 @@ def test_a_deletion_shows_what_remains(start_node: Callable[..., Any], open_page
         expect(page.get_by_text("Still on ben: a copy; rm deletes it.")).to_be_visible()
         page.get_by_role("button", name="Dismiss").click()
         expect(page.get_by_text("Still on ben")).to_have_count(0)
+        node.backend.delete_copies = AsyncMock(side_effect=UnknownModel("this node has no copy"))
+        with page.expect_event("dialog", lambda dialog: "only on laptop-1" in dialog.message):
+            page.get_by_role("button", name="Delete far").click()
+        expect(page.get_by_role("alert")).to_contain_text("was pulled on laptop-1")
+        expect(page.get_by_role("alert").get_by_role("button")).to_contain_text("meshinfer rm owner/far")
 
 
 def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):
@@ -257,7 +283,7 @@ def test_an_interrupted_download_is_listed(
     with open_page(start_node(), "#/models") as page:
         expect(page.get_by_role("button", name="Continue half")).to_be_visible()
         page.get_by_role("button", name="Delete the partial download").click()
-        expect(page.get_by_role("button", name="Continue half")).to_have_count(0)
+        expect(page.get_by_role("heading", name="half")).to_have_count(0)
     assert not partial.root.exists()
 
 
@@ -267,10 +293,13 @@ def test_a_model_that_has_lost_a_laptop_claims_no_reservation(
     node = start_node()
     httpx.post(f"{node.url}/instance", json={"model_id": "fake/tiny"}, trust_env=False)
     (ready,) = node.backend.instances()
-    cut = tuple(replace(report, promised_bytes=0) for report in ready.reports)
+    cut = tuple(replace(report, promised_bytes=0, resident_bytes=100 * MIB) for report in ready.reports)
     node.backend.instances = lambda: (replace(ready, state="broken", reports=cut),)
     with open_page(node, "#/models") as page:
-        expect(page.get_by_role("definition").first).to_have_text("1.0 MiB")
+        expect(page.get_by_role("definition").first).to_have_text("100 MiB")
+        page.get_by_role("link", name="Mesh", exact=True).click()
+        free = node.backend.topology().by_id[ready.placement.node_ids[0]].memory_free_bytes
+        expect(page.locator(".laptop", has_text=format_bytes(free - 100 * MIB))).to_have_count(1)
 
 
 @pytest.mark.parametrize(("waits_for", "tags"), [("", 0), ("ben", 1)])
@@ -528,6 +557,8 @@ def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
     with open_page(node, f"#sign-in={link}") as page:
         expect(page.get_by_text("3 nodes")).to_be_visible()
         assert link not in page.url
+        page.get_by_role("link", name="Connect", exact=True).click()
+        expect(page.get_by_text("Add a key for the program below")).to_be_visible()
     with open_page(node, f"#sign-in={link}") as page:
         expect(page.get_by_label("API key")).to_be_visible()
         expect(page.get_by_role("alert")).to_contain_text("link was already used")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
 import httpx
+import trio
 from playwright.sync_api import expect
 
+from meshinfer.api.backend import MemberEntry
 from tests.api.web.test_panels import NAMELESS, TOO_WIDE
 from tests.tools.backend import MODEL_ID, NODE_IDS, Script
 
@@ -26,6 +29,15 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
             expect(page.get_by_text(f"This is the key for {name}.")).to_be_visible()
         expect(page.get_by_role("img", name="QR code of the link").first).to_be_visible()
         assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
+        script = page.get_by_role("listitem").filter(has_text="script")
+        expect(script).to_contain_text("tiny: 1 request")
+        script.get_by_role("combobox").select_option("expires now")
+        expect(script.get_by_text("expired")).to_be_visible()
+        script.get_by_role("button", name="Renew").click()
+        expect(script.get_by_text("expired")).to_have_count(0)
+        page.get_by_label("Name of the new key").fill("a/b")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("alert").locator("p").first).to_contain_text("with no slash")
         link = page.get_by_text("/#key=").first.inner_text()
         (remove := page.get_by_role("button", name="Remove the key <b>phone")).click()
         expect(remove).to_have_count(0)
@@ -39,7 +51,10 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
         page.keyboard.press("Enter")
         expect(page.get_by_text("Hello, phone.")).to_be_visible()
         page.get_by_role("link", name="Connect", exact=True).click()
-        expect(page.get_by_role("heading", level=2)).to_have_text(["Use it from your program"])
+        expect(page.get_by_role("heading", level=2)).to_have_text(["Use it from your program", "Your usage"])
+        expect(page.get_by_text(re.compile(r"Last used .* 1 request, \d+ tokens in"))).to_be_visible()
+        httpx.put(f"{node.url}/keys/tablet", json={"expires_in": 0}, headers={"x-api-key": "secret"})
+        expect(page.get_by_role("alert")).to_contain_text("This key has expired")
     assert node.backend.requests[-1].cache_salt
 
 
@@ -56,4 +71,6 @@ def test_a_pause_names_the_models_that_stop(start_node: Callable[..., Any], open
         expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
         node.run(lambda: node.backend.set_card(NODE_IDS[1], paused=True, draining=True))
         expect(page.locator(".laptop", has_text="laptop-1")).to_contain_text("paused")
+        node.backend.missing.append(MemberEntry(NODE_IDS[0], "laptop-0", "paused", "", node.run(trio.current_time)))
+        expect(page.get_by_text("You can resume it below.")).to_be_visible()
     assert not node.backend.pausing.is_paused

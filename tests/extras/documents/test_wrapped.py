@@ -199,7 +199,9 @@ def test_pages_are_chosen_with_their_images():
     found = read(file, "a.pdf", sees=True, pages="3-, 1")
     assert found.text == "[page 1]\nOne\n\n[page 3]\nThree\n\n[page 4, not readable as text]"
     assert [each.label for each in found.pictures] == ["page 4"]
-    for pages in ("5", "0", "3-2", ",", "first"):
+    with pytest.raises(BadInput, match=r"backwards.* 2-3"):
+        read(file, "a.pdf", pages="3-2")
+    for pages in ("5", "0", ",", "first"):
         with pytest.raises(BadInput, match=r"a\.pdf has no page .* from 1 to 4"):
             read(file, "a.pdf", pages=pages)
 

@@ -324,8 +324,9 @@ def list_batches(
             time.strftime("%Y-%m-%d %H:%M", time.localtime(batch["created_at"])),
             batch.get("model") or "",
             batch.get("waiting_for") or batch["status"].replace("_", " "),
-            f"{done:,} of {total:,}",
-            f"{failed:,}",
+            f"{done - failed:,} of {total:,}",
+            # The API counts the rows that were never computed as failed.
+            "" if batch["status"] in {"cancelling", "cancelled", "expired"} else f"{failed:,}",
             sources.get(batch["id"], "" if batch["input_file_id"] else "(somebody else's)"),
         )
     out.print(table, crop=False)
