@@ -42,6 +42,7 @@ from meshinfer.cli.options import App, PlainGroup, home_named
 from meshinfer.cli.output.terminal import err, has_verbose, is_verbose, repeat_causes, show_error
 from meshinfer.cli.report.command import report
 from meshinfer.cli.shell_completion import calling_powershell, install_in_powershell
+from meshinfer.cli.update.command import update
 from meshinfer.extras.batches.cli import command as batch
 from meshinfer.extras.coding_agents import connect, launch
 from meshinfer.extras.kits.command import share
@@ -76,6 +77,7 @@ COMMANDS: Mapping[str, str] = {
     **dict.fromkeys(("expose", "publish", "listen"), "open"),
     **dict.fromkeys(("benchmark", "measure"), "bench MODEL"),
     **dict.fromkeys(("preview", "place"), "plan MODEL"),
+    **dict.fromkeys(("upgrade", "self-update"), "update"),
     "help": "--help",
 }
 MODELS: Mapping[str, str] = {
@@ -246,6 +248,7 @@ app.command("close", rich_help_panel="This laptop")(opening.close_api)
 app.add_typer(config.app, name="config", cls=_Group, rich_help_panel="This laptop")
 app.add_typer(engine.app, name="engine", cls=_Group, rich_help_panel="This laptop")
 app.add_typer(extras.app, name="extras", cls=_Group, rich_help_panel="This laptop")
+app.command(rich_help_panel="This laptop")(update)
 app.command(rich_help_panel="This laptop")(share)
 app.add_typer(service.app, name="service", cls=_Group, rich_help_panel="This laptop")
 app.command(rich_help_panel="The mesh")(connect.connect)

@@ -5,6 +5,8 @@ steps' output and exit codes, must not change.
 
     restore LIB   installs the extras of a replaced environment, whose `lib` directory is LIB
     gpu           adds a prebuilt llama.cpp if this machine has an AMD, Intel or NVIDIA GPU
+    engines LIB   renews MLX's CUDA build and the extras, in an updated copy of the environment whose `lib` is LIB
+    try           starts an agent in an empty home
     kernels       compiles the CPU kernels of an installed llama.cpp, and downloads nothing
     running       exits with 0 if the agent runs
     apply         restarts an outdated agent if it is idle, or prints how to restart it
@@ -30,9 +32,11 @@ import psutil
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agents.background import end_agent, ensure_agent, environment_of, is_busy, runs_in_background
 from meshinfer.cli.agents.stale_agent import update_agent
+from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.output.terminal import err, out
 from meshinfer.config import default_home
 from meshinfer.system.network.local_network import firewall_command
+from meshinfer.system.processes import module_command, run_tool
 from meshinfer.system.services import TaskScheduler, service_manager
 from meshinfer.system.terminal import use_any_encoding
 from meshinfer.system.windows.installation import STILL_IN_USE
@@ -74,6 +78,15 @@ def _stop(service: TaskScheduler) -> None:
         raise MeshinferError(f"meshinfer still runs (process {numbers})", do="end it, then run the installer again")
 
 
+def _renew_engines(home: Path, lib: str) -> None:
+    wants_gpu = os.environ.get("CUDA_VISIBLE_DEVICES") != "" and "none" not in settings_of(home).gpus
+    if wants_gpu and run_tool(module_command("meshinfer.engine.mlx.machine.cuda"), stderr=None).returncode:
+        err.print("Going on without MLX's CUDA build.")
+    main(["restore", lib])
+    if wants_gpu:
+        main(["gpu"])
+
+
 def main(arguments: list[str]) -> None:
     """Run the step that the arguments name."""
     use_any_encoding()
@@ -89,6 +102,12 @@ def main(arguments: list[str]) -> None:
                 from meshinfer.cli.engine.install import provide_for_gpu
 
                 provide_for_gpu(home, os.environ.get(INDEX_VARIABLE, ""))
+            case ["engines", lib]:
+                _renew_engines(home, lib)
+            case ["try"]:
+                from meshinfer.cli.agents.trial_start import try_agent
+
+                try_agent(home)
             case ["kernels"]:
                 from meshinfer.cli.engine.kernels import provide_kernels
 

@@ -46,6 +46,14 @@ def test_a_scheduled_task_runs_the_command_of_a_service(tmp_path: Path) -> None:
     assert b"Run this node's agent" in (tmp_path / "agent.log").read_bytes()
 
 
+def test_an_earlier_update_command_can_start_the_installer(tmp_path: Path) -> None:
+    """Only the first step is reached here, which needs a virtual environment."""
+    start = "import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.staged_update import main; main()"
+    command = [sys.executable, "-I", "-S", "-B", "-c", start, ROOT, tmp_path, ROOT, "{}"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ("cannot be updated" in done.stderr, "pyvenv.cfg" in done.stderr) == (True, True), done.stderr
+
+
 def test_a_later_installer_learns_the_state_of_the_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

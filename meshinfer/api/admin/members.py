@@ -42,6 +42,7 @@ class OtherRelease(TypedDict):
 
     node_id: str
     name: str
+    protocol: int
     is_newer: bool
     summary: str
     remedy: str
@@ -124,11 +125,20 @@ def _other_release(member: RosterEntry) -> OtherRelease:
     name, is_newer = member.called, member.protocol > PROTOCOL_VERSION
     if is_newer:
         summary = f"{name} runs a newer meshinfer, and cannot work with this laptop"
-        remedy = f"update this laptop; without internet, run `meshinfer share` on {name} and its line here"
+        remedy = f"run `meshinfer update` here; without internet, run `meshinfer share` on {name} and its line here"
     else:
         summary = f"{name} was last seen with an older meshinfer, and cannot work with this laptop"
-        remedy = f"update {name}; without internet, run `meshinfer share` here and its line there"
-    return {"node_id": member.node_id, "name": name, "is_newer": is_newer, "summary": summary, "remedy": remedy}
+        remedy = (
+            f"update {name} with `meshinfer update`; without internet, run `meshinfer share` here and its line there"
+        )
+    return {
+        "node_id": member.node_id,
+        "name": name,
+        "protocol": member.protocol,
+        "is_newer": is_newer,
+        "summary": summary,
+        "remedy": remedy,
+    }
 
 
 class MembersApi(Endpoints):

@@ -164,7 +164,8 @@ def mesh(
     if away := sorted(topology.get("away", {}).values()):
         parts.append(Paragraph(f"{format_list(away)} {'are' if away[1:] else 'is'} away.", "dim"))
     if verbose or not has_one_version(nodes):
-        parts += ["", Text(version_text(nodes), style="dim")]
+        remedy = "" if has_one_version(nodes) else ". `meshinfer update` updates a laptop."
+        parts += ["", Text(version_text(nodes) + remedy, style="dim")]
     for node_id, node in nodes.items():
         if warning := node.get("warning"):
             parts += ["", Paragraph(f"{name_of(node_id, nodes)}: {warning}", "red")]

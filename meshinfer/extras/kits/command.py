@@ -171,7 +171,8 @@ def _hosts_to_show(host: str) -> list[str]:
 
 def _show(server: ShareServer, hosts: list[str]) -> None:
     for host in hosts:
-        for terminal, command in server.commands(host).items():
+        commands = server.commands(host) | {"a laptop that has meshinfer, to update it": server.update_command(host)}
+        for terminal, command in commands.items():
             err.print(
                 f"Type this into {terminal}{f', in the network of {host}' * (len(hosts) > 1)}:",
                 markup=False,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-from meshinfer.system.kit.contents import FINISHED, LISTING, KitContents
+from meshinfer.system.kit.contents import DIGEST_DIGITS, FINISHED, LISTING, KitContents, bound_installer, short_digest
 from meshinfer.system.network.sockets import listen, unmapped
 from meshinfer.system.programs import Shell
 from meshinfer.transport.addresses import format_address
@@ -31,11 +31,6 @@ _TERMINALS: dict[str, tuple[str, Shell]] = {
     "macos": ("Terminal on a Mac", "sh"),
     "windows": ("PowerShell on Windows", "powershell"),
 }
-_DIGEST_DIGITS = 24
-"""The number of hex digits of the installer's SHA-256 in the command that the user types.
-
-Finding another script with the same 96 bits is infeasible.
-"""
 
 
 class ShareServer(ThreadingHTTPServer):
@@ -52,12 +47,13 @@ class ShareServer(ThreadingHTTPServer):
 
     def script(self, host: str, shell: Shell) -> bytes:
         """The installer for a laptop that reaches this one as `host`. It names the digest of the kit's list."""
-        url, digest = _safe(f"http://{host}{self.path}"), hashlib.sha256(self.kit.encode()).hexdigest()
         script = (self.directory / ("install.sh" if shell == "sh" else "install.ps1")).read_bytes()
-        if shell == "sh":
-            return f"kit_address='{url}' kit_digest={digest}\n".encode() + script
-        # Wrap the script in a block, so that a truncated download runs nothing and no variables stay in the terminal.
-        return f"& {{\n$KitAddress, $KitDigest = '{url}', '{digest}'\n".encode() + script + b"}\n"
+        return bound_installer(script, f"http://{host}{self.path}", self.kit.encode(), is_sh=shell == "sh")
+
+    def update_command(self, host: str) -> str:
+        """The command for a laptop that has meshinfer. zsh takes the brackets of an IPv6 address for a pattern."""
+        address = f'"{host}{self.path}"' if "[" in host else host + self.path
+        return f"meshinfer update {address} --digest {short_digest(self.kit.encode())}"
 
     def commands(self, host: str) -> dict[str, str]:
         """The command that a user types to install from the kit, by the title of each system."""
@@ -143,12 +139,12 @@ def _checking_command(address: str, shell: Shell, script: bytes, *, is_mac: bool
     """The shell command that downloads a kit's installer from `address`, and runs it only if it matches `script`."""
     quoted = f"'{address}'" if "[" in address else address  # zsh takes the brackets of an IPv6 address for a pattern
     if shell == "powershell":
-        digest = hashlib.sha256(script).hexdigest()[:_DIGEST_DIGITS]
+        digest = hashlib.sha256(script).hexdigest()[:DIGEST_DIGITS]
         hashed = "(Get-FileHash -InputStream ([IO.MemoryStream][byte[]][char[]]$s)).Hash"
         return (
             f"$s=irm 'http://{address}' -ea Stop; if({hashed} -like '{digest}*'){{iex $s}}else{{throw 'Wrong digest'}}"
         )
-    digest = hashlib.sha256(script.rstrip(b"\n")).hexdigest()[:_DIGEST_DIGITS]  # $(…) drops the last line feed
+    digest = hashlib.sha256(script.rstrip(b"\n")).hexdigest()[:DIGEST_DIGITS]  # $(…) drops the last line feed
     # A Mac has curl and shasum. Linux has sha256sum, and curl or wget.
     fetch = f"s=$(curl -fsS {quoted})" if is_mac else f"u={quoted}; s=$(wget -qO- $u || curl -fsS $u)"
     hashed = f'printf %s "$s" | {"shasum -a256" if is_mac else "sha256sum"}'

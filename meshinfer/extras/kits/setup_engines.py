@@ -1,4 +1,4 @@
-"""The installer's step in the new environment: checks that the libraries load, and adds the engines that work here."""
+"""The installer's step in the new environment: adds the engines that work here, and tries an agent."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError, Refused
+from meshinfer.cli.agents.trial_start import try_agent
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine.install import install_file, install_llama, installed_backend
 from meshinfer.cli.output.progress import copying_bar
@@ -24,7 +25,7 @@ _LOADS = "import meshinfer.transport.libp2p, meshinfer.agent.main"
 
 
 def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earlier: Path) -> None:
-    """Check that the libraries load, and add the engines that work here. Raises if the environment is unusable."""
+    """Add the engines that work here, and try an agent. Raises if the environment is unusable."""
     system, home = this_system(), default_home()
     # PIP_FIND_LINKS gets a URL, because pip splits its value at spaces.
     os.environ.update(PIP_NO_INDEX="1", PIP_NO_CACHE_DIR="1", PIP_FIND_LINKS=(scratch / SOFTWARE / "wheels").as_uri())
@@ -53,6 +54,7 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
                 warn(f"Going on without llama.cpp: {error.what}.")
     if agent.result().returncode or engine.returncode:
         raise Refused("a library does not load (see above)")
+    try_agent(home)
 
 
 def _provide_cuda(source: KitSource, files: Sequence[KitFile], scratch: Path) -> None:

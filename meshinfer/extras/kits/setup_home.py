@@ -71,6 +71,9 @@ def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command
         warn("Without llama.cpp, this laptop's CPU computes about ten times slower.")
     for text in failures:
         warn(text)
+    if "--replaces" in options:
+        _say(f"meshinfer is updated to {contents.build}.")
+        return not failures
     _say_next_steps(
         command,
         next(filter(None, names), "MODEL"),

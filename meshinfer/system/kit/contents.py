@@ -21,6 +21,7 @@ import re
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import IO, Literal, cast, get_args
 from urllib import request
@@ -34,7 +35,11 @@ FINISHED = "finished"
 CUDA = "cuda"
 """The name of the extra for NVIDIA GPUs, and the role of its wheels."""
 _FORMAT = 1
+DIGEST_DIGITS = 24
+"""The number of hex digits of a SHA-256 that a user types or compares. Finding other content with these 96 bits is infeasible."""
 _CHUNK_BYTES = 1024 * 1024
+_LISTING_CHUNKS = 4
+"""The list is read before it can be verified, so its size is limited. A real one has under 100 kB."""
 _SILENCE_SECONDS = 60.0
 _PATH = re.compile(r"(\w[\w.+!-]*/)*\w[\w.+!-]*", re.ASCII)
 _WEB = request.build_opener(request.ProxyHandler({}))
@@ -134,6 +139,21 @@ def _parse_file(sha256: str, rest: str) -> KitFile:
     return KitFile(path, int(size), sha256, cast("KitRole", role), tuple(systems.split(",")))
 
 
+def short_digest(listing: bytes) -> str:
+    """The digest of a kit's list, and so of all its software, in groups that a person can compare."""
+    return "-".join(re.findall(r"....", hashlib.sha256(listing).hexdigest()[:DIGEST_DIGITS]))
+
+
+def bound_installer(script: bytes, url: str, listing: bytes, *, is_sh: bool) -> bytes:
+    """Make a kit's script fetch its files from `url`, and accept only the list `listing`."""
+    url = "".join(char for char in url if char.isalnum() or char in ":/.-[]%_")  # nothing may end its quotes
+    digest = hashlib.sha256(listing).hexdigest()
+    if is_sh:
+        return f"kit_address='{url}' kit_digest={digest}\n".encode() + script
+    # Wrap the script in a block, so that a truncated download runs nothing and no variables stay in the terminal.
+    return f"& {{\n$KitAddress, $KitDigest = '{url}', '{digest}'\n".encode() + script + b"} @args\n"
+
+
 def release_of(version: str) -> list[int]:
     """The numeric components of a version or a build string, for comparing releases."""
     return [int(number) for number in re.findall(r"\d+", version.partition("+")[0])]
@@ -162,7 +182,10 @@ class KitSource:
         return None if self.place.startswith("http://") else Path(self.place)
 
     def contents(self) -> KitContents:
-        return KitContents.decode(b"".join(self._read(LISTING)), self._named(LISTING))
+        return KitContents.decode(self.listing(), self._named(LISTING))
+
+    def listing(self) -> bytes:
+        return b"".join(islice(self._read(LISTING), _LISTING_CHUNKS))
 
     def copy(self, files: Sequence[KitFile], directory: Path, report: Callable[[int, int], None]) -> None:
         """Copy the files that `directory` lacks, and verify them. `report` gets the bytes done and the total bytes.

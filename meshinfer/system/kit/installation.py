@@ -83,10 +83,11 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
         source.copy([file for file in files if file.role != CUDA], scratch, report)
     say(f"Installing meshinfer {contents.build} in {environment}")
     earlier_python = _python_of(environment)
+    earlier = Path(options[options.index("--replaces") + 1]) if "--replaces" in options else environment
     try:
         _build(new, environment, _fitting(files, scratch, is_repacked=bool(contents.repacked_for)))
-        _keep_cuda_build(environment, new)
-        if _run_setup(new, "engines", source.place, scratch, environment):
+        _keep_cuda_build(earlier, new)
+        if _run_setup(new, "engines", source.place, scratch, earlier):
             raise Refused("the new installation does not work (see above), so nothing was changed")
         if _IS_WINDOWS:
             Installation(environment.parent).replace(lambda: _replace(environment, new, old))
@@ -99,6 +100,8 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
     for python in scratch.parent.glob("python-*"):
         if re.fullmatch(r"python-[0-9a-f]{12}", python.name) and python.resolve() not in in_use:
             shutil.rmtree(python, ignore_errors=True)
+    if not _IS_WINDOWS and earlier.resolve() != environment.resolve():
+        _redirect_command(earlier, environment)
     sys.exit(_run_setup(environment, "home", source.place, scratch, _provide_command(environment), *options))
 
 
@@ -118,12 +121,14 @@ def _python_of(environment: Path) -> Path | None:
     return None
 
 
-def _paths(environment: Path) -> dict[str, str]:
+def paths_of(environment: Path) -> dict[str, str]:
+    """The folders of a virtual environment of this Python."""
     return sysconfig.get_paths("venv", dict.fromkeys(("base", "platbase", "installed_base"), str(environment)))
 
 
-def _program(environment: Path, name: str) -> Path:
-    return Path(_paths(environment)["scripts"], name + ".exe" * _IS_WINDOWS)
+def program_of(environment: Path, name: str) -> Path:
+    """The path of a command in a virtual environment."""
+    return Path(paths_of(environment)["scripts"], name + ".exe" * _IS_WINDOWS)
 
 
 def _fitting(files: Sequence[KitFile], scratch: Path, *, is_repacked: bool) -> list[Path]:
@@ -161,14 +166,14 @@ def _build(new: Path, environment: Path, wheels: Sequence[Path]) -> None:
     )
     venv.create(new, symlinks=not _IS_WINDOWS)
     (new / _MARK).touch()
-    paths = _paths(new)
+    paths = paths_of(new)
     # The activation scripts contain the temporary path `new`.
     for script in Path(paths["scripts"]).glob("[Aa]ctivate*"):
         script.unlink()
     for wheel in wheels:
         destination = destinations.SchemeDictionaryDestination(
             {**paths, "headers": paths["include"]},
-            str(_program(environment, "python")),
+            str(program_of(environment, "python")),
             "win-amd64" if _IS_WINDOWS else "posix",
             overwrite_existing=True,  # MLX's packages share files
         )
@@ -185,7 +190,7 @@ def _distributions(environment: Path) -> list[metadata.Distribution]:
 
 def _keep_cuda_build(environment: Path, new: Path) -> None:
     """Reuse the installed environment's CUDA build of MLX if it matches the new MLX. Most kits omit its 2 GB."""
-    target = Path(_paths(new)["purelib"])
+    target = Path(paths_of(new)["purelib"])
     packages = [each for each in _distributions(environment) if re.match(r"mlx.cuda|nvidia", each.name or "")]
     mlx = {each.version for each in metadata.distributions(name="mlx", path=[str(target)])}
     if any(each.name.startswith("mlx") and each.version in mlx for each in packages):
@@ -200,7 +205,7 @@ def _keep_cuda_build(environment: Path, new: Path) -> None:
 
 
 def _run_setup(environment: Path, *arguments: str | Path) -> int:
-    return subprocess.call([_program(environment, "python"), "-P", "-m", _SETUP, *arguments])
+    return subprocess.call([program_of(environment, "python"), "-P", "-m", _SETUP, *arguments])
 
 
 def _replace(environment: Path, new: Path, old: Path) -> None:
@@ -208,8 +213,8 @@ def _replace(environment: Path, new: Path, old: Path) -> None:
         os.sync()
     try:
         if environment.exists():
-            _rename(environment, old)
-        _rename(new, environment)
+            rename(environment, old)
+        rename(new, environment)
     finally:
         _finish_replacing(environment, old)
 
@@ -222,7 +227,7 @@ def _finish_replacing(environment: Path, old: Path) -> None:
     if not (old.is_dir() and _is_ours(old)):
         return
     if not environment.exists():
-        _rename(old, environment)
+        rename(old, environment)
         return
     for entry in old.iterdir():
         if entry.name.lower() not in _OF_ENVIRONMENT and not entry.name.startswith(".meshinfer-"):
@@ -234,7 +239,8 @@ def _finish_replacing(environment: Path, old: Path) -> None:
         shutil.rmtree(old, ignore_errors=True)
 
 
-def _rename(source: Path, target: Path) -> None:
+def rename(source: Path, target: Path) -> None:
+    """Rename a folder, waiting for a virus scanner that holds its files."""
     for _ in range(int(_RENAME_SECONDS * 2) if _IS_WINDOWS else 0):
         with suppress(PermissionError):
             source.rename(target)
@@ -243,9 +249,18 @@ def _rename(source: Path, target: Path) -> None:
     source.rename(target)
 
 
+def _redirect_command(earlier: Path, environment: Path) -> None:
+    """Make the `meshinfer` on the PATH start `environment`, if it starts the installation that this one replaces."""
+    with suppress(OSError):
+        if (command := shutil.which("meshinfer")) and Path(command).samefile(program_of(earlier, "meshinfer")):
+            (link := Path(f"{command}.new")).unlink(missing_ok=True)
+            link.symlink_to(program_of(environment, "meshinfer"))
+            link.replace(command)
+
+
 def _provide_command(environment: Path) -> str:
     """Put `meshinfer` on the PATH of new terminals. Returns the command that runs it in the current terminal."""
-    program = _program(environment, "meshinfer")
+    program = program_of(environment, "meshinfer")
     command = (
         environment.parent / "bin" / program.name if _IS_WINDOWS else Path.home() / ".local" / "bin" / program.name
     )
@@ -302,7 +317,7 @@ def _progress(what: str) -> Generator[Callable[[int, int], None]]:
 
 
 @contextmanager
-def _only_installer(environment: Path) -> Generator[None]:
+def only_installer(environment: Path) -> Generator[None]:
     """Refuse a second installer, as after a second double click. Both would build in one folder."""
     with environment.with_name(f".{environment.name}.lock").open("wb") as lock:
         try:
@@ -322,12 +337,13 @@ def main() -> None:
     parser.add_argument("--no-models", action="store_true", help="copy no model; the mesh sends what this laptop runs")
     parser.add_argument("--no-keep", action="store_true", help="keep no copy of the kit for other laptops")
     parser.add_argument("--downgrade", action="store_true", help="replace a later release")
+    parser.add_argument("--replaces", help=argparse.SUPPRESS)  # the environment of the calling `meshinfer update`
     parser.parse_args(options)
     for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON"))]:
         del os.environ[name]
     sys.stdout.reconfigure(errors="replace")  # pyright: ignore[reportAttributeAccessIssue]
     try:
-        with _only_installer(Path(environment)):
+        with only_installer(Path(environment)):
             _install(Path(environment), KitSource(place), Path(scratch), options)
     except MeshinferError as error:
         sys.exit(str(error))

@@ -48,15 +48,15 @@ def _succeeds(*command: str | Path, quiet: bool = False) -> bool:
 
 
 class Installation:
-    def __init__(self, directory: Path) -> None:
-        self._environment = directory / "env"
+    def __init__(self, directory: Path, name: str = "env") -> None:
+        self._environment = directory / name
         self._replaced = self._environment / ".meshinfer-replaced"
         self._mark = self._environment / ".meshinfer-made"
         self._python = self._environment / "Scripts" / "python.exe"
         self._command = directory / "bin" / "meshinfer.exe"
 
     def install(self, source: Path, scratch: Path) -> None:
-        with self._agent_stopped():
+        with self.agent_stopped():
             self._make_environment()
             say(f"Installing meshinfer and what it needs in {self._environment}")
             self._install_packages(source, scratch)
@@ -70,12 +70,12 @@ class Installation:
 
     def replace(self, rename: Callable[[], None]) -> None:
         """Call `rename`, which puts a finished environment in place of the installed one."""
-        with self._agent_stopped():
+        with self.agent_stopped():
             rename()
             self._copy_command()
 
     @contextmanager
-    def _agent_stopped(self) -> Generator[None]:
+    def agent_stopped(self) -> Generator[None]:
         """Stop the agent while this context is open, and restart it afterwards, even after a failure.
 
         Windows cannot replace the libraries that a process has loaded.

@@ -172,7 +172,9 @@ def test_an_earlier_release_replaces_neither_a_stick_nor_an_installation(home: P
     publish_kit(replace(write_kit(stick), build="99.0.0+0000000"), stick)
     assert "has a later release" in run(home, "share", "--to", stick, code=1)
 
-    (about := Path(installation._paths(tmp_path / "app")["purelib"], "meshinfer-99.0.0.dist-info")).mkdir(parents=True)
+    (about := Path(installation.paths_of(tmp_path / "app")["purelib"], "meshinfer-99.0.0.dist-info")).mkdir(
+        parents=True
+    )
     (about / "METADATA").write_text("Name: meshinfer\nVersion: 99.0.0\n", encoding="utf-8")
     (tmp_path / "app" / ".meshinfer-made").touch()
     with pytest.raises(Refused, match="--downgrade"):
@@ -403,7 +405,7 @@ def test_an_update_keeps_the_users_files_and_a_failed_one_the_old_release(
             raise PermissionError
         source.rename(target)
 
-    monkeypatch.setattr(installation, "_rename", rename)
+    monkeypatch.setattr(installation, "rename", rename)
     monkeypatch.setattr(os, "sync", lambda: None, raising=False)
     with pytest.raises(PermissionError) if failing is not None else nullcontext():
         installation._replace(environment, new, old)
@@ -414,7 +416,7 @@ def test_an_update_keeps_the_users_files_and_a_failed_one_the_old_release(
 
 @pytest.mark.parametrize(("installed", "is_kept"), [("1.0", True), ("0.9", False)])
 def test_an_update_keeps_the_cuda_build_of_the_same_mlx(tmp_path: Path, installed: str, is_kept: bool):
-    old, new = (Path(installation._paths(tmp_path / name)["purelib"]) for name in ("old", "new"))
+    old, new = (Path(installation.paths_of(tmp_path / name)["purelib"]) for name in ("old", "new"))
     for site, name, version in ((old, "mlx_cuda_13", installed), (new, "mlx", "1.0")):
         (about := site / f"{name}-{version}.dist-info").mkdir(parents=True)
         (about / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n", encoding="utf-8")
