@@ -38,16 +38,13 @@ def _source_files(directory: Path, prefix: str = "") -> list[tuple[str, Path]]:
 
 @dataclass(frozen=True, slots=True)
 class InstalledBuild:
-    """Identifies an installation of meshinfer by its version, location and Python.
+    """Identifies an installation of meshinfer by its version, location and Python."""
 
-    The empty defaults describe an agent of release 0.2.0 or earlier, which did not record its build.
-    """
-
-    version: str = ""
-    package: str = ""
-    environment: str = ""
-    python: str = ""
-    stamp: str = ""
+    version: str
+    package: str
+    environment: str
+    python: str
+    stamp: str
     """A digest of the sizes and times of the source files."""
 
     @classmethod

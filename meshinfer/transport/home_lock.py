@@ -169,15 +169,15 @@ def models_of(home: Path) -> Path | None:
 
 
 def build_of(home: Path) -> InstalledBuild | None:
-    """The build of meshinfer that the agent in `home` runs; None if no agent runs."""
+    """The build of meshinfer that the agent in `home` runs; None if no agent runs, or it could not record that."""
     if (pid := pid_of(home)) is None:
         return None
     with suppress(OSError, ValueError, KeyError, TypeError):
         noted = json.loads(_read_status(home / _BUILD))
-        # Check the pid, because a killed agent leaves the file behind and older releases do not remove it at start.
+        # Check the pid, because a killed agent leaves the file behind.
         if noted["pid"] == pid:
             return InstalledBuild(*(str(noted[each.name]) for each in fields(InstalledBuild)))
-    return InstalledBuild()
+    return None
 
 
 def last_port(home: Path) -> int:

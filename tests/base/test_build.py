@@ -8,17 +8,20 @@ import pytest
 from meshinfer.base.build import InstalledBuild
 
 
+def build(version: str, package: Path) -> InstalledBuild:
+    return InstalledBuild(version, str(package), "", "", "")
+
+
 @pytest.mark.parametrize(("version", "is_later"), [("0.9.0+b", False), ("0.10.0+b", True)])
 def test_two_installations_never_supersede_each_other(tmp_path: Path, version: str, is_later: bool):
-    one, other = InstalledBuild("0.9.0+a", str(tmp_path)), InstalledBuild(version, str(tmp_path.parent))
+    one, other = build("0.9.0+a", tmp_path), build(version, tmp_path.parent)
     assert (one.supersedes(other), other.supersedes(one)) == (False, is_later)
 
 
-def test_a_downgrade_a_deleted_installation_and_an_unknown_release_are_superseded(tmp_path: Path):
-    own = InstalledBuild("0.2.0+a", str(tmp_path))
+def test_a_downgrade_and_a_deleted_installation_are_superseded(tmp_path: Path):
+    own = build("0.2.0+a", tmp_path)
     assert own.supersedes(replace(own, version="0.3.0+b"))
-    assert own.supersedes(InstalledBuild("0.3.0+b", str(tmp_path / "deleted")))
-    assert own.supersedes(InstalledBuild())
+    assert own.supersedes(build("0.3.0+b", tmp_path / "deleted"))
 
 
 def test_the_same_code_differs_only_if_its_python_was_replaced():

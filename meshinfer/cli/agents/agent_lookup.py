@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from meshinfer.base.errors import MeshinferError, NotFound, Refused
+from meshinfer import __version__
+from meshinfer.base.errors import MeshinferError, Refused
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.options import DEFAULT_API_URL, home_or_default
@@ -60,12 +61,14 @@ def update_selected(api: str | None, home: Path | None) -> None:
 
 
 def require_updated_agent(url: str, api_key: str, harm: str) -> None:
-    """Raise Refused if the agent has not restarted since an update from 0.9.0 or earlier, and so would do `harm`."""
-    try:
-        get(url, api_key, "/stored")
-    except NotFound:
-        what = f"the agent still runs an earlier release, which would {harm}"
-        raise Refused(what, do="run `meshinfer restart` first") from None
+    """Raise Refused if the agent runs an earlier release. It may give a command another meaning, and do `harm`."""
+    from meshinfer.cli.agents.stale_agent import running_version
+    from meshinfer.system.kit.contents import release_of
+
+    release, _, digest = running_version(url, api_key).partition("+")
+    if digest and release_of(release) < release_of(__version__):  # a simulated agent has no build
+        what = f"the agent still runs {release}, which may {harm}"
+        raise Refused(what, do="run `meshinfer restart` on its laptop first, or `meshinfer update`")
 
 
 def mesh_model(url: str, api_key: str, name: str) -> str:

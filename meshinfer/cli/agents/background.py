@@ -201,8 +201,7 @@ def await_others(url: str, api_key: str, seconds: float = DISCOVERY_SECONDS) -> 
 def is_busy(home: Path) -> bool:
     """Whether restarting the home's agent could abort a response, a load or a download. True if the query fails.
 
-    Work anywhere in the mesh counts, because this node may relay it or serve its files. The agent may be an old
-    release, so the check uses only routes that 0.1.0 already had.
+    Work anywhere in the mesh counts, because this node may relay it or serve its files.
     """
     from meshinfer.models.progress import running_pulls
 
@@ -232,10 +231,7 @@ def api_key_of(home: Path) -> str:
     """The API key that the home's agent requires, or ""."""
     given = re.findall(r"\0(?:--api-key[=\0]|--set[=\0]api[-_]key=)([^\0]*)", "\0".join(_arguments_of(home)))
     key = given[-1] if given else environment_of(home).get("MESHINFER_API_KEY", "")
-    if not bare_key(key):
-        return "" if given[-1:] == [""] else stored_api_key(home)
-    # Keep straight quotes: an agent of an earlier release requires them, and a newer one accepts them.
-    return key if re.fullmatch(r"[!-~]+", key) else bare_key(key)
+    return bare_key(key) or ("" if given[-1:] == [""] else stored_api_key(home))
 
 
 def make_way(home: Path) -> None:

@@ -74,12 +74,17 @@ def update_agent(home: Path, *, takes_over: bool = False) -> None:
             background.await_others(url, background.api_key_of(home))
 
 
+def running_version(url: str, api_key: str) -> str:
+    """The build of the agent at `url`. Empty if it does not say."""
+    with suppress(MeshinferError, KeyError):
+        return get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["version"]
+    return ""
+
+
 def warn_of_other_version(url: str, api_key: str) -> None:
     """Warn if the agent at `url` runs a different build. It cannot be restarted, because its home is unknown."""
-    with suppress(MeshinferError, KeyError):
-        running = get(url, api_key, "/topology")["nodes"][get(url, api_key, "/node_id")]["version"]
-        if running != (installed := build_version()):
-            warn_of_cause(f"{_difference(running, installed)} Restart it, or name its home with --home.")
+    if (running := running_version(url, api_key)) and running != (installed := build_version()):
+        warn_of_cause(f"{_difference(running, installed)} Restart it, or name its home with --home.")
 
 
 def _take_over_service(home: Path) -> None:
@@ -107,7 +112,7 @@ def _stale_builds(home: Path) -> tuple[InstalledBuild, InstalledBuild] | None:
 def _difference(running: str, installed: str) -> str:
     if running == installed:
         return "The agent runs on a Python that has been replaced."
-    return f"The agent runs {running or 'an earlier version'}, but this is meshinfer {installed}."
+    return f"The agent runs {running}, but this is meshinfer {installed}."
 
 
 def _obstacle(home: Path, running: InstalledBuild, installed: InstalledBuild, takes_over: bool) -> str:

@@ -27,12 +27,6 @@ STILL_IN_USE = 3
 _ELSEWHERE = ("PIP_TARGET", "PIP_PREFIX", "PIP_ROOT", "PIP_PYTHON", "PYTHONPATH", "PYTHONHOME")
 _CPP_RUNTIME = ("msvcp140.dll", "vcomp140.dll")
 _UPDATING = "meshinfer.cli.updating"
-_OLD_IMPORTS = "from meshinfer.cli import background as b; from meshinfer.config import default_home; home = default_home().absolute()\n"
-_OLD_STEPS = {
-    "state": "import json; print(json.dumps([b.is_busy(home), dict(b.environment_of(home)) if b.runs_in_background(home) else {}]))",
-    "start": "print('The agent runs in the background, at', b.ensure_agent(home)[0])",
-}
-"""Programs for the steps that an installed release up to 0.9.0 lacks. `_OLD_IMPORTS` works only in those releases."""
 
 
 def say(text: str) -> None:
@@ -99,8 +93,6 @@ class Installation:
 
     def _step(self, name: str, *arguments: Path) -> list[str | Path]:
         """The command that runs a step of `_UPDATING` in whichever release is installed at this moment."""
-        if name in _OLD_STEPS and _succeeds(self._python, "-P", "-c", _OLD_IMPORTS, quiet=True):
-            return [self._python, "-P", "-c", _OLD_IMPORTS + _OLD_STEPS[name]]
         return [self._python, "-P", "-m", _UPDATING, name, *arguments]
 
     def _agent_state(self) -> tuple[bool, dict[str, str]]:

@@ -23,9 +23,9 @@ trap 'systemctl --user exit' EXIT
 service() {{ "$PYTHON" -m meshinfer.cli service "$@"; }}
 service status || true
 service install --loopback --api-port 0 --no-discovery --api-key s3cret --name 'a "b" $HOME 50% c'
-rm "$MESHINFER_HOME/agent.build"  # as with an earlier release
+sed -i 's/"version": *"/&0.0./; s/"stamp": *"/&earlier/' "$MESHINFER_HOME/agent.build"
 "$PYTHON" -m meshinfer.cli.updating apply
-test -e "$MESHINFER_HOME/agent.build"
+test "$(grep -c earlier "$MESHINFER_HOME/agent.build")" = 0
 "$PYTHON" -m meshinfer.cli status --api-key s3cret
 service status
 service remove
