@@ -185,9 +185,11 @@ def _prepare(kernels: KernelStatus, only_models: bool) -> Platform:
         use_plain_gelu()
     with _stand_ins(_NOT_FOR_MODELS if only_models else ()):
         _import_mlx_lm()
+    from meshinfer.engine.mlx.steps.cuda_attention import keep_attention_on_cudnn  # noqa: PLC0415 - it imports mlx-lm
     from meshinfer.engine.mlx.steps.recurrent import fuse_recurrences  # noqa: PLC0415 - it imports mlx-lm
 
     fuse_recurrences()
+    keep_attention_on_cudnn()
     on_cpu = mx.default_device().type == mx.DeviceType.cpu
     if not uses_gpu_path():
         mx.disable_compile()

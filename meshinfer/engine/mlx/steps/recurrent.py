@@ -6,11 +6,11 @@ Without Metal, mlx-lm and mlx-vlm compute the gated delta rule with a dozen oper
 | device | gated delta rule | Mamba |
 |---|---|---|
 | CPU with our kernels (`cpu/recurrent.cpp`) | fused | fused |
-| CUDA | prompts in the chunked matrix form, with one gate per head | unchanged |
+| CUDA | fused for heads of width 128 without a mask; other prompts in the chunked matrix form | unchanged |
 | Metal, CPU without our kernels | unchanged | unchanged |
 
-The fused operation is `mx.fast.gated_delta_update`. MLX 0.32.4 has no CUDA kernel for it, and loops over the tokens
-there.
+The fused operation is `mx.fast.gated_delta_update`. Where MLX's CUDA kernel for it does not apply, MLX loops over the
+tokens.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from mlx_lm.models.ssm import compute_dt  # pyright: ignore[reportUnknownVariabl
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 
 _Function = Callable[..., Any]
+_CUDA_KERNEL_WIDTH = 128
 _CHUNK_TOKENS = 64
 """Tokens per chunk of the delta rule. Larger chunks need fewer kernel launches but more multiplications per token."""
 _LEAST_CHUNKED_TOKENS = 16
@@ -67,6 +68,24 @@ def _delta_rule(
     if state_steps is not None:
         return own(q, k, v, g, beta, state, mask, state_steps)
     return tuple(mx.fast.gated_delta_update(q, k, v, g, beta, state, mask))
+
+
+def cuda_delta_rule(
+    own: _Function,
+    q: mx.array,
+    k: mx.array,
+    v: mx.array,
+    g: mx.array,
+    beta: mx.array,
+    state: mx.array | None = None,
+    mask: mx.array | None = None,
+    *more: Any,
+) -> tuple[mx.array, ...]:
+    """Compute the gated delta rule with MLX's CUDA kernel if that applies, and otherwise in chunks."""
+    has_kernel = mask is None and g.ndim == 3 and k.shape[-1] == v.shape[-1] == _CUDA_KERNEL_WIDTH
+    if has_kernel and all(option is None for option in more):
+        return tuple(mx.fast.gated_delta_update(q, k, v, g, beta, state))
+    return chunked_delta_rule(own, q, k, v, g, beta, state, mask, *more)
 
 
 def chunked_delta_rule(
@@ -174,7 +193,7 @@ _ON_CPU: dict[tuple[str, str], _Function] = dict.fromkeys(_DELTA_RULES, _delta_r
     _SCANS, _mamba_scan
 )
 _ON_CUDA: dict[tuple[str, str], _Function] = {
-    key: chunked_delta_rule for key in _DELTA_RULES if key[1] == "gated_delta_ops"
+    key: cuda_delta_rule for key in _DELTA_RULES if key[1] == "gated_delta_ops"
 }
 _UNFUSED: dict[tuple[str, str], _Function] = {
     (path, "_gated_delta_step_ops"): _token_by_token for path, _ in _DELTA_RULES

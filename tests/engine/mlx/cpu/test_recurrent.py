@@ -15,7 +15,7 @@ from mlx_lm.models import gated_delta, ssm
 from meshinfer.engine.mlx.cpu.captured_graph import CapturedGraph
 from meshinfer.engine.mlx.cpu.library import thread_count
 from meshinfer.engine.mlx.machine.platform import prepare_process
-from meshinfer.engine.mlx.steps.recurrent import chunked_delta_rule
+from meshinfer.engine.mlx.steps.recurrent import chunked_delta_rule, cuda_delta_rule
 from tests.engine.mlx.cpu.operations_kit import FLOATS, Inputs
 
 LIBRARY = prepare_process().kernels.path
@@ -173,6 +173,14 @@ def test_the_chunked_form_for_cuda_gives_what_mlx_lm_gives(case: str) -> None:
     first = 70 if case == "padding" else 0
     assert_close(y[:, first:], own_y[:, first:], 1e-2 if case == "bfloat16" else 1e-4)
     assert_close(state, own_state, 1e-4)
+
+
+@pytest.mark.parametrize(
+    ("width", "has_mask", "is_fused"), [(128, False, True), (128, True, False), (64, False, False)]
+)
+def test_cuda_takes_the_fused_operation_only_where_it_has_a_kernel(width: int, has_mask: bool, is_fused: bool) -> None:
+    q, gate, mask = mx.ones((1, 3, 2, width)), mx.ones((1, 3, 2)), mx.ones((1, 3), mx.bool_) if has_mask else None
+    assert (cuda_delta_rule(lambda *_: (), q, q, q, gate, gate, None, mask) != ()) == is_fused
 
 
 def test_cuda_leaves_short_steps_and_gates_per_channel_to_the_model() -> None:
