@@ -31,8 +31,8 @@ its slowest recent reply, if that is longer than the limits above, up to 6 s. Ne
 milliseconds, so the limits above apply to them.
 
 *Patience.* A node that returns soon after it was declared dead by silence was probably never gone. It may then be
-silent for twice as long, up to 20 s, and so may an overloaded node. This patience halves every two minutes. It does not
-apply to a closed connection, so a killed agent is noticed as quickly as ever.
+silent for twice as long, up to 20 s. This patience halves every two minutes. While either end is overloaded, it is 20
+s. It does not apply to a closed connection, so a killed agent is noticed as quickly as ever.
 
 *Long links.* The limits above are those of a LAN. TCP's retransmissions and a new handshake take round trips, so each
 limit grows with a neighbour's shortest recent round trip, also up to 6 s.
@@ -174,6 +174,8 @@ class FailureTimeouts:
     patience_max_seconds: float = 20.0
     """The longest silence allowed after false losses or under overload. A lid that closes then is noticed this late."""
     patience_halves_seconds: float = 120.0
+    overload_seconds: float = 20.0
+    """How long a sign of overload gives the longest patience. It is brief, because a starting agent stalls too."""
     late_seconds: float = 0.25
     """Event-loop delay that adds 1 to Lifeguard's score, which stretches timeouts. A shorter delay adds a fraction."""
     confirmations: int = 3
@@ -286,7 +288,8 @@ class _Member:
     lost_silent_since: float = -math.inf
     """When the silence began for which the member was last declared dead."""
     patience: tuple[float, float] = 0.0, 0.0
-    """The silence that false losses or overload have earned the member, in seconds, and when it was granted."""
+    """The silence that false losses have earned the member, in seconds, and when it was granted."""
+    overloaded_until: float = -math.inf
     reply_seconds: deque[float] = field(default_factory=lambda: deque[float](maxlen=RTT_WINDOW))
 
     @property
@@ -396,6 +399,8 @@ class Membership:
         return self._patience(member, now) if member else 0.0
 
     def _patience(self, member: _Member, now: float) -> float:
+        if now < member.overloaded_until:
+            return self._timing.patience_max_seconds
         seconds, granted_at = member.patience
         # Decay in steps, so that a timer that is set for the remaining patience does not move.
         seconds /= 2 ** min(64, (now - granted_at) // self._timing.patience_halves_seconds) if seconds else 1
@@ -415,7 +420,7 @@ class Membership:
                 self._doubt.add(min(1.0, seconds / self._timing.late_seconds), now)
                 if self._doubt.units(now) > self._timing.starved_self_doubt:
                     for member in (each for each in self._members.values() if each.connected):
-                        member.patience = self._timing.patience_max_seconds, now
+                        member.overloaded_until = now + self._timing.overload_seconds
             case SuspectedOurselves():
                 self._doubt.add(1.0, now)
             case Accused(by, suspects):
@@ -479,7 +484,7 @@ class Membership:
                 member.blamed = True
                 effects.append(Probe(node))
             case Overloaded() if member:
-                member.patience = self._timing.patience_max_seconds, now
+                member.overloaded_until = now + self._timing.overload_seconds
             case CardHeard(node, incarnation, leaving):
                 effects += self._handle_card(node, incarnation, leaving, now)
             case _:

@@ -388,15 +388,22 @@ def test_a_standstill_extends_the_redial_grace() -> None:
 @pytest.mark.parametrize("doubt", [Late(0.3), SuspectedOurselves()])
 def test_self_doubt_stretches_timeouts_and_fades(doubt: Event) -> None:
     machine = connected(B, C)
-    for _ in range(20):
+    for _ in range(2):
         machine.handle(doubt, 1.0)
-    assert machine.self_doubt(1.0) == TIMING.self_doubt_max
     degraded = seconds_until_dead(machine, 1.0, (B, C))
     assert TIMING.dead_max_seconds < degraded <= TIMING.dead_max_seconds * (1 + TIMING.self_doubt_max / 2)
     healed = connected(B, C)
     healed.handle(doubt, 1.0)
     assert healed.self_doubt(30.0) == 0
     assert seconds_until_dead(healed, 30.0, (B, C)) <= TIMING.dead_max_seconds + 0.1
+
+
+def test_repeated_stalls_of_this_node_give_its_neighbours_patience_for_a_while() -> None:
+    machine = connected()
+    for _ in range(20):
+        machine.handle(Late(0.3), 1.0)
+    assert machine.self_doubt(1.0) == TIMING.self_doubt_max
+    assert [machine.patience_seconds(A, now) for now in (1.0, 30.0)] == [TIMING.patience_max_seconds, 0]
 
 
 def test_confirmations_do_not_count_when_relays_are_silent() -> None:
