@@ -1,4 +1,4 @@
-"""The beginnings of a document that a user can send if all of it is too long. The terminal and the page offer them. Pure."""
+"""Offers the first part of a document that is too long for the context, in the terminal and on the page. Pure."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ class MoveBackoff:
     def observe(self, is_away: bool, now: float, *, is_on_disk: bool = False, merits: Merits | None = None) -> None:
         """Record whether the instance is off its preferred placement.
 
-        A switch to disk, or a loss of capacity (`merits`), counts as a move even if the instance was already off it.
+        Leaving that placement raises the back-off. So does each switch to disk, and each loss of capacity (`merits`).
         """
         if now >= self.at + CALM_SECONDS:
             self.count = 0

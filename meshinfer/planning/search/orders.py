@@ -41,7 +41,7 @@ GREEDY_LEVELS = (2, 4, 8)
 """Pipeline lengths for which the greedy search builds balanced starting points, by capping each stage's chunk time.
 
 For each count n, the cap is the chunk time per stage if the n fastest hosts shared the model in perfect balance. The
-caps apply only if the objective has a bottleneck term.
+caps apply only if the slowest stage limits the objective, as it does with long prompts or parallel requests.
 """
 LEVEL_HEADS = 8
 """Number of fastest hosts that are tried as the first stage of greedy pipelines with a capped chunk time."""

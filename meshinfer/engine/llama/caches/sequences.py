@@ -186,7 +186,7 @@ class SequenceTable:
             self.context.keep_rows_apart(wanted=bool(self.verified))
 
     def drop_padding(self, cache: KvSequence) -> None:
-        """Remove the padding that `verify` has left in a cache. If there was any, its draft tokens become final."""
+        """Remove the padding that `verify` has left in a cache. The draft tokens of a padded cache are then final."""
         if cache in self.verified and self._has_padding(cache):
             self.confirm([cache])
 

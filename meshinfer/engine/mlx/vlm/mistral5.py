@@ -83,7 +83,8 @@ def _replacements(has_decode_blocks: bool) -> dict[type, type]:
     if has_decode_blocks:
         found |= {linear: Linear, head: OutputProjection}
     else:
-        # These read their matrix once per token in steps of up to 8 tokens, and the head converts it to float32.
+        # Use plain layers. In steps of up to 8 tokens, mlx-vlm's own read their matrix once per token, and its LM head
+        # converts the matrix to float32.
         found |= dict.fromkeys((linear, head), nn.Linear)
         found[indexer] = Indexer
     return found
