@@ -81,6 +81,15 @@ def test_bench_compares_the_mesh_with_one_node(room: Room) -> None:
 
 
 def test_both_laptops_work_and_the_text_is_right(room: Room) -> None:
+    try:
+        _share_work_and_lose_a_laptop(room)
+    except Exception as error:
+        story = [line for _, line in room.story(0) if " DEBUG " not in line]
+        error.add_note("\n".join([f"ended: {room.ended_by_themselves()}", *story[-25:]]))
+        raise
+
+
+def _share_work_and_lose_a_laptop(room: Room) -> None:
     first, second = room.agents.values()
     documents = [_document(seed, 1400) for seed in (1, 2)]
     assert "Shared prefill with n1" in meshinfer("plan", MODEL, "--api", first.url).stdout
