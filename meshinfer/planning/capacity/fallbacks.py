@@ -199,7 +199,7 @@ def _choose_engines(query: PlanQuery, search: Search) -> Preview:
     if not (tried := combinations(card, query.topology.nodes, forced, limits)):
         return preview_texts.refused("engine", limits[able[0]])
     previews = [search(replace(query, card=on_engines(card, each), engines=each)) for each in tried]
-    return best_engines(query.topology, previews)
+    return best_engines(query.topology, card, previews)
 
 
 def _choose_disk_experts(query: PlanQuery, search: Search) -> Preview:

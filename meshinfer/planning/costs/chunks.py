@@ -140,7 +140,7 @@ def with_best_chunk(card: ModelCard, placement: Placement, nodes: Sequence[NodeC
         # Use at least the size that suits the experts: a low assumed speed must not keep chunks small permanently.
         expected = expected_chunk_tokens(card, placement, nodes, LARGEST_CHUNK_TOKENS)
         tokens = max(expected, chunk_cost(card, placement, nodes).full_tokens)
-        if all(seat.offload.uses_only_gpus(seat.layers) for seat in placement.seats):
+        if uploads_experts(placement) or all(seat.offload.uses_only_gpus(seat.layers) for seat in placement.seats):
             tokens = max(tokens, _GPU_CHUNK_TOKENS)
         most_bytes = math.inf if uploads_experts(placement) else (1 + _MEMORY_SHARE) * need(PREFILL_CHUNK_TOKENS)
         while tokens > PREFILL_CHUNK_TOKENS and need(tokens) > most_bytes:

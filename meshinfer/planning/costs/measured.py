@@ -104,16 +104,21 @@ def has_speeds(node: NodeCard, device: DeviceUse | None = None) -> bool:
     return bool(checks) and all(checks)
 
 
-def is_comparable(node: NodeCard, devices: Collection[EngineDevice | None]) -> bool:
+def is_comparable(node: NodeCard, card: ModelCard, devices: Collection[EngineDevice | None]) -> bool:
     """Whether predictions may decide between the default engine and another one on these devices.
 
-    That needs measured speeds, unless the gain is certain: the main device is a CPU that lacks the CPU kernels, or one
-    beside a discrete GPU.
+    That needs measured speeds, unless the gain is certain: the main device is a CPU that lacks the CPU kernels, or the
+    other engine has a discrete GPU that the default one wastes (`wastes_gpu`).
     """
     main = node.main_device
-    gains_gpu = main.is_cpu and any(each and each.is_discrete for each in devices)
+    gains_gpu = wastes_gpu(node, card) and any(each and each.is_discrete for each in devices)
     are_measured = all(each and has_speeds(node, each) for each in (main, *devices))
     return are_measured or gains_gpu or main.arithmetic.converts_weights
+
+
+def wastes_gpu(node: NodeCard, card: ModelCard) -> bool:
+    """Whether the default engine leaves a discrete GPU unused, or is known to be slow on it (`_unbatched_experts`)."""
+    return node.main_device.is_cpu or node_rates(node, card).experts is not None
 
 
 def node_rates(node: NodeCard, card: ModelCard, device: EngineDevice | None = None) -> NodeRates:

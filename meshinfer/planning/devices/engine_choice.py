@@ -2,7 +2,7 @@
 
 The default engine alone is preferred. Another engine is chosen if that has no plan, or if measurements show a clear gain.
 Measurement noise and assumed speeds therefore do not change the engine. Assumed speeds are enough in only two cases: a
-node has a discrete GPU that the default engine cannot use, or that engine lacks the CPU kernels.
+node has a discrete GPU that the default engine cannot use well (`wastes_gpu`), or that engine lacks the CPU kernels.
 
 Only an offloading engine runs the MTP head of a GGUF file. A plan with that head is preferred unless it is clearly
 slower or needs another node.
@@ -16,7 +16,7 @@ from dataclasses import replace
 from meshinfer.planning.capacity.pool_sizes import fits_in_order
 from meshinfer.planning.companions.mtp import is_head_worth_it
 from meshinfer.planning.costs.cost import worth_moving
-from meshinfer.planning.costs.measured import has_speeds
+from meshinfer.planning.costs.measured import has_speeds, wastes_gpu
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.planning.devices.engines import free_for, lacking_extra, offloading
 from meshinfer.planning.model_card import ModelCard
@@ -30,7 +30,7 @@ from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT
 from meshinfer.topology.placement import Placement
 
 
-def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
+def best_engines(topology: Topology, card: ModelCard, previews: Sequence[Preview]) -> Preview:
     """Choose the best of `previews`, and add the best plans of other engines as alternatives.
 
     A later preview replaces an earlier one only if it is clearly better or gains the MTP head.
@@ -44,7 +44,7 @@ def best_engines(topology: Topology, previews: Sequence[Preview]) -> Preview:
     for each in found[1:]:
         other, default = each.plans[0], chosen.plans[0]
         gains_head = other.placement.mtp > default.placement.mtp and is_head_worth_it(other, default)
-        if gains_head or is_clearly_better(topology, other, default):
+        if gains_head or is_clearly_better(topology, card, other, default):
             chosen = each
     best = chosen.plans[0]
     others = {frozenset(each.plans[0].placement.engines): each.plans[0] for each in found}
@@ -72,14 +72,14 @@ def _refusal_rank(constraint: str) -> int:
     return {"memory": 2, "layers": 2, "cut": 1}.get(constraint, 0)
 
 
-def is_clearly_better(topology: Topology, other: Plan, default: Plan) -> bool:
+def is_clearly_better(topology: Topology, card: ModelCard, other: Plan, default: Plan) -> bool:
     """Whether `other` is clearly better than `default`, the plan with the preferred engines."""
     assert other.prediction is not None
     if other.prediction.objective == "fit" and len(other.memory) != len(default.memory):
         return len(other.memory) < len(default.memory)
     nodes, new, old = topology.by_id, other.placement, default.placement
-    on_cpus = (seat for seat in new.seats if nodes[seat.node_id].main_device.is_cpu)
-    gains_gpu = any(gpu.is_discrete for seat in on_cpus for gpu in nodes[seat.node_id].gpus_of(new, seat))
+    wasting = (seat for seat in new.seats if wastes_gpu(nodes[seat.node_id], card))
+    gains_gpu = any(gpu.is_discrete for seat in wasting for gpu in nodes[seat.node_id].gpus_of(new, seat))
     on_main = (nodes[seat.node_id].main_device for seat in old.seats if not old.profile_of(seat).offloads)
     is_known = (
         _are_measured(topology, other, default) or gains_gpu or any(it.arithmetic.converts_weights for it in on_main)

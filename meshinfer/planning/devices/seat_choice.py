@@ -125,7 +125,7 @@ class NodeEngines:
         cost = self._default.cost(start, end)
         if best and worth_moving(cost, best.cost):
             used = [self._node.device(best.engine, run.device_id) for run in layer_runs(first, last, best.offload)]
-            if is_comparable(self._node, used):
+            if is_comparable(self._node, self._needs[best.engine].card, used):
                 return best
         return SeatChoice(DEFAULT_ENGINE, NO_OFFLOAD, cost, self._default.chunk_cost(start, end), self._default)
 

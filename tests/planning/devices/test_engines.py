@@ -281,6 +281,27 @@ def test_llama_cpp_gets_affine_experts_on_cuda():
     assert best(SMALL, on_a_gpu("Linux")).placement.engines == ("mlx",)
 
 
+def before_its_probes(gpu_gib: int) -> NodeCard:
+    """A PC whose NVIDIA GPU both engines can use, just after its first start."""
+    device = EngineDevice("GPU0", "RTX", "CUDA", gpu_gib * GIB, shares_ram=False, engine="llama")
+    node = with_llama(
+        node_card("pc", (gpu_gib - 1) * GIB, platform="Linux"), replace(cpu(32 * GIB, ()), pool="RAM"), device
+    )
+    return replace(node, pools=(MemoryPool("RAM", 32 * GIB, 27 * GIB),))
+
+
+def test_the_faster_engine_is_chosen_before_any_speed_is_measured():
+    assert best(EXPERTS, before_its_probes(24)).placement.engines == ("llama",)
+    assert best(SMALL, before_its_probes(24)).placement.engines == ("mlx",)
+
+
+@pytest.mark.parametrize("gpu_gib", [8, 12])
+def test_a_gaming_pc_keeps_experts_in_ram_and_prefills_large_chunks_from_its_first_load(gpu_gib: int):
+    placement = plan(mesh(before_its_probes(gpu_gib)), EXPERTS, Workload(32_768, 1), Constraints()).plans[0].placement
+    assert placement.seats[0].offload.cpu_expert_layers
+    assert placement.chunk_tokens >= 2048
+
+
 def test_experts_from_the_disk_cost_waits_uploads_and_conversions():
     def beyond_reading(node: NodeCard, kind: str) -> float:
         """Seconds per layer of a decode step, with half of the experts in slots."""
