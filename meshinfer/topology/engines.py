@@ -16,6 +16,7 @@ from typing import Annotated, Final
 from meshinfer.base.bounds import sized
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import MIB
+from meshinfer.topology.kv_format import KvFormat
 
 EngineName = Annotated[str, sized(1, 32)]
 DEFAULT_ENGINE: Final = "mlx"
@@ -51,6 +52,8 @@ class EngineProfile:
     """Model types that can keep a recurrent state for each draft token (`Placement.rollback_tokens`)."""
     repacked_kinds: frozenset[str] = frozenset()
     """Formats whose matrices are rearranged for the CPU. A tied LM head is then a second copy of the embedding."""
+    attends_in_f16: frozenset[tuple[str, KvFormat]] = frozenset()
+    """The (backend, KV format) pairs for which a GPU reserves one layer's keys and values once more, in 16 bits."""
 
 
 _MLX = EngineProfile(DEFAULT_ENGINE, "MLX", "mlx", offloads=False, pads_prompts=True, loads_while_fetching=True)
@@ -67,6 +70,8 @@ _LLAMA = EngineProfile(
         {"glm5-next", "lfm2", "lfm2moe", "nemotron_h", "nemotron_h_moe", "qwen35", "qwen35moe", "qwen4exp"}
     ),
     repacked_kinds=frozenset({"q2_k", "q4_0", "q4_k", "iq4_nl", "mxfp4_gguf"}),
+    # ROCm is built from the source of CUDA. Metal reserves the copy even if it needs no conversion.
+    attends_in_f16=frozenset({("CUDA", "q8"), ("ROCm", "q8"), ("Metal", "q8"), ("Metal", "f16")}),
 )
 PROFILES: Final = {each.name: each for each in (_MLX, _LLAMA)}
 """All engines, in the order of preference at equal speed."""

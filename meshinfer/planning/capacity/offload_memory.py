@@ -144,6 +144,7 @@ class OffloadNeeds:
         self._staging = max(each[0] + each[1] for each in sizes.values()) // 2
         self._logits = (concurrency + SPARE_LOGIT_ROWS) * card.vocab_size * _FLOAT_BYTES
         self._compute = self._compute_bytes(sizes, self._chunk, self._pool_tokens)
+        self._f16_layer = max(2 * layer.kv_elements_per_token * self._cells(layer) for layer in sizes)
         self._mtp, self._mtp_host_bytes = DeviceBytes(), 0
         """The MTP head's memory on the last stage's last device, and in that stage's RAM (excluding the embedding)."""
         if support and (head := support.mtp):
@@ -171,12 +172,15 @@ class OffloadNeeds:
         weights, experts = _stored(layer.weights), layer.experts * _stored(layer.expert)
         experts = experts if experts <= weights else 0
         token = layer.kv_elements_per_token * stored_bytes_per_element(self.kv_format, _FLOAT_BYTES)
-        window, tokens = min(layer.kv_tokens_limit, self._pool_tokens), self._pool_tokens
-        if window:
-            tokens = min(tokens, _padded(window * (self._slots + 1) + self._chunk))
+        window, tokens = min(layer.kv_tokens_limit, self._pool_tokens), self._cells(layer)
         state = layer.state_elements * STATE_ELEMENT_BYTES
         kv, snapshot = math.ceil(token * tokens), math.ceil(token * window) + state
         return weights - experts, experts, kv, (self._slots + 1) * state, snapshot
+
+    def _cells(self, layer: LayerCard) -> int:
+        """The tokens for which a layer's KV cache has room."""
+        window = layer.kv_tokens_limit or self._pool_tokens
+        return min(self._pool_tokens, _padded(window * (self._slots + 1) + self._chunk))
 
     def _compute_bytes(self, layers: Iterable[LayerCard], chunk: int, pool_tokens: int) -> int:
         """Size of a device's compute buffer for a prefill chunk: the widest layer's arrays and the attention mask."""
@@ -224,6 +228,7 @@ class OffloadNeeds:
         """
         ends = self._ends(start, end, has_embedding=False) if is_last else DeviceBytes()
         activations = ends.activations + self._compute + (self._staging if has_cpu_work else 0)
+        activations += self._f16_layer if (gpu.backend, self.kv_format) in self._profile.attends_in_f16 else 0
         # For the node's primary GPU, the driver's context is already counted in the runner's overhead.
         context = 0 if gpu.shares_ram or gpu.pool == MAIN_POOL else self._profile.gpu_context_bytes
         return DeviceBytes(ends.weights, ends.cache, activations, context)

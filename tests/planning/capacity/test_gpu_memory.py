@@ -28,6 +28,7 @@ from meshinfer.machine.usable_memory import children_bytes
 from meshinfer.models.catalogue import KNOWN, KnownModel
 from meshinfer.models.catalogue_cards import catalogue_card
 from meshinfer.planning.capacity.memory import activation_bytes, fuses_attention
+from meshinfer.planning.capacity.offload_memory import OffloadNeeds
 from meshinfer.planning.capacity.pool_sizes import fits_in_order
 from meshinfer.planning.model_card import LayerCard, ModelCard, TensorBytes
 from meshinfer.planning.planner import plan
@@ -40,7 +41,7 @@ from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import HeldModel, NodeCard
 from meshinfer.topology.devices import EngineDevice
 from meshinfer.topology.graph import Topology
-from tests.tools.machine_cards import with_llama
+from tests.tools.machine_cards import gguf_model, gpu, with_llama
 
 # --- a Mac ------------------------------------------------------------------------------------------
 
@@ -343,3 +344,23 @@ def test_a_gpu_before_ampere_reserves_attention_scores_and_limits_its_chunks(
 def test_sampling_on_a_gpu_counts_where_it_exceeds_a_prefill_chunk() -> None:
     card = catalogue_card("mlx-community/gemma-3-1b-it-4bit")
     assert activation_bytes(card, 256, 16, Arithmetic.AS_STORED, 512) > 24 * card.vocab_size * 16
+
+
+@pytest.mark.parametrize(
+    ("backend", "kv_format", "tokens", "mib"),
+    [
+        ("CUDA", "q8", 32_768, 128),
+        ("CUDA", "q8", 131_072, 512),
+        ("CUDA", "f16", 131_072, 0),
+        ("Metal", "f16", 131_072, 512),
+        ("Metal", "q8", 32_768, 128),
+        ("Metal", "f32", 32_768, 0),
+    ],
+)
+def test_llama_cpps_attention_holds_one_layers_cache_in_16_bits(
+    backend: str, kv_format: Any, tokens: int, mib: int
+) -> None:
+    needs = OffloadNeeds("llama", gguf_model(36, 4096, 12_288), tokens, 1, 512, kv_format)  # as Qwen3-8B
+    gpus = (replace(gpu(0, 24 * GIB), backend=each) for each in (backend, "Vulkan"))
+    own, plain = (needs.beside_gpu_layers(0, 36, each, is_last=True, has_cpu_work=False).total for each in gpus)
+    assert own - plain == mib * MIB
