@@ -21,6 +21,7 @@ from meshinfer.models.sources.other_stores import found_models
 from meshinfer.models.sources.quantisations import bits_of, split_tag, typed_name
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.capacity.memory import with_usable
+from meshinfer.planning.changes import FurtherLaptop, with_changes
 from meshinfer.planning.files.expected_mesh import idle
 from meshinfer.planning.files.form_choice import (
     LEAST_CONTEXTS,
@@ -48,7 +49,7 @@ _SUGGESTED_TOKENS_PER_SECOND, _SUGGESTED_CONTEXT_TOKENS = 8.0, 32_768
 """Minimum speed and context of a suggested model: faster than people read, and enough for a long document."""
 _MEMORY_STEP_BYTES = 256 * MIB
 """Free memory is rounded down to this step, so that small fluctuations do not recompute the suggested model."""
-_CRAWLING_TOKENS_PER_SECOND = 2.0
+CRAWLING_TOKENS_PER_SECOND = 2.0
 """Decode rate below which a model is considered unusably slow.
 
 A non-interactive pull may then choose a much faster form, even though it needs an optional package that is missing.
@@ -115,6 +116,8 @@ class ChosenForm:
 
     None if not checked, as for a stored model.
     """
+    fits_with: tuple[str, ...] = ()
+    """The names of the absent laptops with which the usual quantisation would fit, if it does not fit without them."""
 
     @property
     def is_compromise(self) -> bool:
@@ -194,6 +197,18 @@ def listed_form(alias: str, topology: Topology, at_hand: Collection[ModelId] = (
     return ChosenForm(
         alias, usual.name, usual.model_id, usual.size_bytes, "", refusal=_too_large(alias, topology), runs=runs
     )
+
+
+def with_absent(chosen: ChosenForm, topology: Topology, away: Sequence[FurtherLaptop]) -> ChosenForm:
+    """Fill in `fits_with` for a model of the catalogue: one laptop if that is enough, and otherwise all of `away`."""
+
+    def fits(back: Sequence[FurtherLaptop]) -> bool:
+        return _fits_usually(chosen.alias, with_changes(topology, back))
+
+    if not (chosen.refusal and away and fits(away)) or fits(()):
+        return chosen
+    back = next(([each] for each in away if away[1:] and fits([each])), away)
+    return replace(chosen, fits_with=tuple(sorted(each.card.name for each in back)))
 
 
 def chosen_on_hub(
@@ -316,7 +331,7 @@ def _taken_unasked(
         return best
     can_pull = any(best.form.card.runs_with(node.extras) for node in topology.nodes)
     crawls = chosen.gain >= MANY_TIMES and (
-        not chosen.extra or unasked.tokens_per_second() < _CRAWLING_TOKENS_PER_SECOND
+        not chosen.extra or unasked.tokens_per_second() < CRAWLING_TOKENS_PER_SECOND
     )
     return best if crawls and can_pull else unasked
 

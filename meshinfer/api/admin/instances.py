@@ -181,7 +181,7 @@ class ControlApi(Endpoints):
         changes = await what_if.parse(options.assume) if options.assume else ()
         now = await what_if.outcome()
         outcome = await what_if.outcome(changes) if changes else now
-        advice = await what_if.advice(outcome) if options.advise else None
+        advice = await what_if.advice(outcome, has_context=bool(options.context)) if options.advise else None
         place, preview = outcome.place, await self._backend.with_losses(outcome.preview, changes)
         model_id, topology = place.model_id, with_changes(self._backend.topology(), changes)
         further = (each.card for each in (*self._backend.absent_laptops(), *changes) if isinstance(each, FurtherLaptop))

@@ -44,10 +44,19 @@ from meshinfer.base.errors import NotFound, UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import CHOICES, alias_of, forms_named, is_alias, parse_model_name, resolve
-from meshinfer.models.forms import ChosenForm, chosen_for_stored, chosen_form, chosen_on_hub, files_at_hand, listed_form
+from meshinfer.models.forms import (
+    ChosenForm,
+    chosen_for_stored,
+    chosen_form,
+    chosen_on_hub,
+    files_at_hand,
+    listed_form,
+    with_absent,
+)
 from meshinfer.models.sources.other_stores import find_model, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.node.model_files.pulls import Pull
+from meshinfer.planning.reports.advice import MOST_TRIED
 from meshinfer.topology.graph import Topology
 
 _MAX_BODY_BYTES = 4096
@@ -259,7 +268,12 @@ async def _chosen_forms(
 ) -> list[ChosenForm]:
     topology = backend.topology()
     at_hand = await trio.to_thread.run_sync(files_at_hand, ModelStore(settings.models_path))
-    return [await trio.to_thread.run_sync(choose, alias, topology, at_hand) for alias in aliases]
+    away = backend.absent_laptops()[:MOST_TRIED]
+
+    def chosen(alias: str) -> ChosenForm:
+        return with_absent(choose(alias, topology, at_hand), topology, away)
+
+    return [await trio.to_thread.run_sync(chosen, alias) for alias in aliases]
 
 
 async def _chosen_by_card(backend: Backend, name: str, engine: str) -> ChosenForm | None:

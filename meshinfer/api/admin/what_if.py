@@ -64,23 +64,29 @@ class WhatIf:
         return tuple(changes)
 
     def _away(self, changes: Sequence[Change]) -> list[FurtherLaptop]:
-        back = {each.card.node_id for each in changes if isinstance(each, FurtherLaptop)}
-        return [each for each in self._backend.absent_laptops() if each.card.node_id not in back]
+        # A laptop that has just fallen silent is absent, but plans still give it layers.
+        here = {
+            each.node_id for each in with_changes(self._backend.topology(), changes).nodes if not each.takes_nothing
+        }
+        return [each for each in self._backend.absent_laptops() if each.card.node_id not in here]
 
-    async def advice(self, now: ChangedPreview) -> WhatIfAnswer | None:
+    async def advice(self, now: ChangedPreview, *, has_context: bool) -> WhatIfAnswer | None:
         """The further change that gains most, or the smallest that makes the model fit. None if nothing can be said."""
         query, away = now.preview.query, self._away(now.changes)
         if query is None:
             return None
         if not now.preview.plans:
             is_short = now.preview.refusals[0].reason in {"memory", "disk"}
-            fitting = advice.to_fit(query, away) if is_short else ((each,) for each in away)
+            fitting = advice.to_fit(query, away, has_context=has_context) if is_short else ((each,) for each in away)
+            smaller = await trio.to_thread.run_sync(advice.smaller_file, query) if is_short else ""
             for _ in range(MOST_CONFIRMED):
                 if (more := await trio.to_thread.run_sync(next, fitting, None)) is None:
                     break
                 if (then := await self.outcome((*now.changes, *more))).preview.plans:
-                    return compared(now, then)
-            return None
+                    answer = compared(now, then)
+                    answer["text"] = f"{answer['text']} {smaller}".rstrip()
+                    return answer
+            return {"assume": [], "text": smaller} if smaller else None
         plan = now.preview.plans[0]
         if why := advice.why_gain_is_unknown(plan):
             return {"assume": [], "text": why}

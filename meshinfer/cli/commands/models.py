@@ -17,7 +17,7 @@ from rich.text import Text
 from meshinfer.base.display import batch_name
 from meshinfer.base.errors import BadInput, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId, parse_model_id
-from meshinfer.base.units import format_bytes
+from meshinfer.base.units import format_bytes, format_list
 from meshinfer.cli.agent_client import NoAgent, delete, get, instances_here
 from meshinfer.cli.agents.agent_lookup import (
     agent_url,
@@ -146,7 +146,7 @@ def _choice_fields(chosen: ChosenForm) -> dict[str, Any]:
     if chosen.runs is None:
         return {"form": chosen.form}
     names = "form", "runs", "tokens_per_second", "context_tokens", "reduced_bits", "from_disk", "needs_llama", "offer"
-    return {name: getattr(chosen, name) for name in names}
+    return {name: getattr(chosen, name) for name in (*names, "fits_with")}
 
 
 def _choice_text(row: dict[str, Any]) -> str:
@@ -162,10 +162,12 @@ def _choice_text(row: dict[str, Any]) -> str:
 
 
 def _by_fit(rows: list[dict[str, Any]], rooms: Rooms, *, verbose: bool) -> Group:
-    """Group the models: stored, fitting, fitting only with a trade-off (fewer bits, disk reads), and too large.
+    """Group the models: stored, fitting, fitting only with a trade-off (fewer bits, disk reads, a crawl), and too large.
 
     Without `verbose`, the last two groups show only names.
     """
+    from meshinfer.models.forms import CRAWLING_TOKENS_PER_SECOND
+
     here, fitting, offered, large = (list[dict[str, Any]]() for _ in range(4))
     for row in rows:
         is_here = any(row.get(key) for key in ("held", "nodes", "found", "transfers", "partial_bytes"))
@@ -174,14 +176,15 @@ def _by_fit(rows: list[dict[str, Any]], rooms: Rooms, *, verbose: bool) -> Group
         elif not row.get("runs", not estimated_fit(row["size_bytes"] or 0, rooms)[1]):
             large.append(row)
         else:
-            is_unpriced = row.get("runs") and not row["context_tokens"]
-            (offered if is_unpriced or row.get("reduced_bits") or row.get("from_disk") else fitting).append(row)
+            # A form that was not priced has a speed of 0.
+            crawls = row.get("runs") and row["tokens_per_second"] < CRAWLING_TOKENS_PER_SECOND
+            (offered if crawls or row.get("reduced_bits") or row.get("from_disk") else fitting).append(row)
     fits = "FITS THIS LAPTOP" if THIS_MACHINE in rooms else "FITS THIS MESH"
     parts: list[RenderableType] = []
     for heading, models, details in (
         ("HERE", here, ""),
         (fits, fitting, ""),
-        ("RUNS AT A COST", offered, "such as 3 bits or disk reads; --verbose shows it"),
+        ("RUNS AT A COST", offered, "fewer bits, disk reads or a crawl; --verbose shows it"),
         ("NEEDS MORE MEMORY", large, "--verbose shows their sizes"),
     ):
         if models and details and not verbose:
@@ -189,6 +192,9 @@ def _by_fit(rows: list[dict[str, Any]], rooms: Rooms, *, verbose: bool) -> Group
             parts += ["", Text(f"{heading} ({details})", style="bold"), Paragraph(names, "dim")]
         elif models:
             parts += ["", models_table(models, heading)]
+    for back in dict.fromkeys(tuple(row["fits_with"]) for row in rows if row.get("fits_with")):
+        names = ", ".join(row["alias"] for row in rows if tuple(row.get("fits_with", ())) == back)
+        parts += ["", Paragraph(f"With {printable(format_list(back))} back, these would fit: {names}.")]
     return Group(*parts[1:])
 
 

@@ -237,16 +237,21 @@ def plan(
             out.print(loss_section(lines), crop=False)
         if explain:
             out.print(explanation(answer["previews"], topology), crop=False)
-        _advise(url, api_key, params | {"model_id": answer["previews"][0].get("model_id", model)})
+        _advise(url, api_key, params | {"model_id": answer["previews"][0].get("model_id", model)}, answer)
     if all(preview["error"] is not None for preview in answer["previews"]):
         raise typer.Exit(1)
 
 
-def _advise(url: str, api_key: str, asked: dict[str, Any]) -> None:
+def _advise(url: str, api_key: str, asked: dict[str, Any], shown: PreviewsAnswer) -> None:
     """Print the change that would help most, with the options that show its plan."""
     with err.status("looking for what would help …"):
-        advice = get(url, api_key, "/instance/previews", asked | {"advise": True}).get("advice")
-    if advice:
+        answer = get(url, api_key, "/instance/previews", asked | {"advise": True})
+    advice, absent = answer.get("advice"), answer.get("further_nodes", {})
+    used = [absent.get(each["node_id"]) for each in shown["previews"][0].get("seats", ())]
+    returning = {*advice["assume"]} - {*(asked.get("assume") or ())} if advice else set[str]()
+    if gone := next((name for name in used if f"laptop={name}" in returning), None):
+        out.print("", Paragraph(f"{gone} has dropped out since this plan was made. Plan again."), sep="\n", crop=False)
+    elif advice:
         out.print("", Text("What would help", style="bold"), Paragraph(advice["text"]), sep="\n", crop=False)
         if options := [word for each in advice["assume"] for word in ("--assume", each)]:
             out.print(Text(printable(f"For that plan: {command_line(*options)}"), "dim"), soft_wrap=True)

@@ -6,18 +6,22 @@ results are candidates: the caller confirms each with a full preview, and report
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from meshinfer.base.units import MIB, format_list, format_rate, format_seconds
+from meshinfer.base.units import MIB, format_bytes, format_list, format_rate, format_seconds
+from meshinfer.planning.capacity.pool_sizes import context_limit, with_pool
 from meshinfer.planning.changes import Cable, Change, ClosedPrograms, FurtherLaptop, MoreMemory, with_changes
 from meshinfer.planning.costs.cost import worth_moving
 from meshinfer.planning.costs.measured import SPEED_UNMEASURED
+from meshinfer.planning.model_card import with_scaled_weights
 from meshinfer.planning.plan import Plan, Preview
 from meshinfer.planning.planner import best_plan, plan_for
 from meshinfer.planning.query import PlanQuery
+from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 
 Changes = tuple[Change, ...]
@@ -25,6 +29,10 @@ OFFERABLE_SHARE = 0.8
 """Largest share of its RAM that a laptop is advised to offer. The OS needs the rest, and RAM is rarely upgradable."""
 MOST_TRIED = 5
 """Maximum number of laptops to try with more memory, and of absent laptops to try adding. Each costs a search."""
+WORKING_TOKENS = 32_768
+"""The context at which advice aims: enough for a coding agent or a long document. Raising it advises more memory."""
+_FOUR_BITS = 4.5
+"""Bits per weight of a 4-bit file, with its scales."""
 NEAR_BEST = 1.05
 """Users are advised to add the least memory that brings the request time within this factor of the best possible."""
 
@@ -71,10 +79,56 @@ def to_speed_up(
             yield factor, (change,)
 
 
-def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop]) -> Iterator[Changes]:
-    """Yield changes with which `query` fits, the smallest first: a laptop's return, more memory, a new laptop."""
-    topology, nodes = query.topology, _with_reach(query)
+def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop], *, has_context: bool = False) -> Iterator[Changes]:
+    """Yield changes with which `query` fits, the smallest first: a laptop's return, more memory, a new laptop.
+
+    Unless the user has chosen the context, the advised memory also holds `WORKING_TOKENS` if the laptops have that much.
+    """
+    topology, roomy = query.topology, query
+    tokens = min(WORKING_TOKENS, context_limit(query.card))
+    if not (has_context or query.card.embedder) and tokens > query.workload.pool_tokens:
+        roomy = replace(query, workload=with_pool(query.workload, tokens, tokens))
     yield from ((each,) for each in away[:MOST_TRIED] if _best(query, (each,)))
+    if more := _least_memory(roomy) or (roomy is not query and _least_memory(query)):
+        yield more
+    if len(away) > 1 and _best(query, together := tuple(away[:MOST_TRIED])):
+        yield together
+
+    def bought(size: int) -> Changes:
+        return (FurtherLaptop.bought(topology, query.card, size),)
+
+    alone = _best(roomy, bought(2**50))
+    if alone and (size := _smallest(roomy, 2 * sum(each.need_bytes for each in alone.memory), bought)):
+        yield bought(size)
+
+
+def smaller_file(query: PlanQuery) -> str:
+    """Advise a 4-bit file of a refused model that has more bits, if that would fit as things are. Otherwise empty."""
+    card = query.card
+    quantised = re.match(r"i?q(\d)", card.weight_kind)
+    bits = (
+        int(quantised[1]) + 0.5
+        if quantised
+        else {"float32": 32, "bfloat16": 16, "float16": 16}.get(card.weight_kind, 0)
+    )
+    if bits <= _FOUR_BITS or not _best(
+        replace(query, card=(smaller := with_scaled_weights(card, _FOUR_BITS / bits))), ()
+    ):
+        return ""
+    size = format_bytes(smaller.weight_bytes(0, card.layer_count, Arithmetic.FLOAT32_OVER_STORED))
+    return f"A 4-bit file of this model, about {size}, would fit as things are. `meshinfer models search` finds one."
+
+
+def _smallest(query: PlanQuery, most_bytes: int, changes: Callable[[int], Changes]) -> int:
+    sizes = _sizes(query, most_bytes)
+    if not (sizes and _best(query, changes(sizes[-1]))):
+        return 0
+    return sizes[bisect_left(sizes[:-1], True, key=lambda size: bool(_best(query, changes(size))))]
+
+
+def _least_memory(query: PlanQuery) -> Changes:
+    """The least memory that the present laptops must add for `query` to fit. Empty if they do not have it."""
+    topology, nodes = query.topology, _with_reach(query)
 
     def spread(order: Sequence[NodeCard], size: int) -> Changes:
         """Spread `size` more bytes over `order`, filling each laptop first, so that few users must close programs."""
@@ -83,30 +137,15 @@ def to_fit(query: PlanQuery, away: Sequence[FurtherLaptop]) -> Iterator[Changes]
         more_bytes = min(size, _reach(query, order[0]))
         return MoreMemory.on(topology, order[0].node_id, more_bytes), *spread(order[1:], size - more_bytes)
 
-    def smallest(sizes: range, changes: Callable[[int], Changes]) -> int:
-        if not (sizes and _best(query, changes(sizes[-1]))):
-            return 0
-        return sizes[bisect_left(sizes[:-1], True, key=lambda size: bool(_best(query, changes(size))))]
-
     # Layers are indivisible, so the memory needed depends on which laptop adds it. Try starting with each laptop.
     most_bytes, best = sum(_reach(query, each) for each in nodes), ()
     for first in nodes:
         order = [first, *(each for each in nodes if each is not first)]
-        if size := smallest(_sizes(query, most_bytes), partial(spread, order)):
+        if size := _smallest(query, most_bytes, partial(spread, order)):
             most_bytes, best = size - 1, spread(order, size)
         elif not best:
             break
-    if best:
-        yield best
-    if len(away) > 1 and _best(query, together := tuple(away[:MOST_TRIED])):
-        yield together
-
-    def bought(size: int) -> Changes:
-        return (FurtherLaptop.bought(topology, query.card, size),)
-
-    alone = _best(query, bought(2**50))
-    if alone and (size := smallest(_sizes(query, 2 * sum(each.need_bytes for each in alone.memory)), bought)):
-        yield bought(size)
+    return best
 
 
 def _best(query: PlanQuery, changes: Sequence[Change]) -> Plan | None:

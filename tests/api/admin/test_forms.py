@@ -12,9 +12,11 @@ import trio
 from meshinfer.base.errors import UnknownModel
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
+from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.catalogue import FORMS
 from meshinfer.models.progress import Progress
 from meshinfer.node.model_files.pulls import Pulls
+from meshinfer.planning.changes import FurtherLaptop
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.card import TransferReport
 from tests.api.api_server import MODEL, running
@@ -114,3 +116,13 @@ async def test_previews_and_instances_say_why_nodes_have_no_layers(tmp_path: Pat
         assert (await server.http("GET", "/topology/remarks")).json()["remarks"] == {placed["instance_id"]: planned}
         unused = server.backend.topology().by_id.keys() - {seat["node_id"] for seat in placed["seats"]}
         assert {each["node_id"] for each in planned} == unused != set()
+
+
+async def test_the_list_of_forms_names_the_absent_laptop_with_which_a_model_would_fit(tmp_path: Path):
+    backend = FakeBackend(tmp_path, node_memory_bytes=GIB)
+    away = [FurtherLaptop.returning(node_card(name, gib * GIB), ()) for name, gib in (("tiny", 1), ("ben", 16))]
+    backend.absent_laptops = lambda: away
+    async with running(tmp_path, backend=backend) as server:
+        for alias, names in (("qwen3-0.6b", []), ("gpt-oss-20b", ["ben"]), ("gpt-oss-120b", [])):
+            (form,) = (await server.http("GET", f"/models/forms?model={alias}&brief=true")).json()["forms"]
+            assert form["fits_with"] == names

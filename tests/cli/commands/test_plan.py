@@ -101,6 +101,14 @@ def test_a_refused_strategy_is_explained_once(planner: ScriptedAgent):
     assert "not possible here" not in run_briefly(planner, "--strategy", "tensor").stdout
 
 
+def test_the_return_of_a_laptop_that_the_plan_uses_is_not_advised(planner: ScriptedAgent):
+    more = {"advice": {"assume": ["laptop=ben"], "text": "With ben back, it would fit."}, "further_nodes": {BEN: "ben"}}
+    planner.says("/instance/previews", {"previews": [CHOICE], **more})
+    shown = " ".join(run_briefly(planner).stdout.split())
+    assert shown.endswith("ben has dropped out since this plan was made. Plan again.")
+    assert "With ben back" not in shown
+
+
 def test_assumed_changes_come_before_the_plan_and_the_advice_after_it(planner: ScriptedAgent):
     more = {
         "assumed": {"assume": ["laptop=ben"], "text": "With ben back, it would fit."},
