@@ -16,7 +16,7 @@ from meshinfer.cli.doctor import machine as doctor
 from meshinfer.cli.engine import install, wheels
 from meshinfer.extras.kits import making
 from meshinfer.extras.kits.systems import WINDOWS
-from meshinfer.machine.device_trials import DeviceTrials, TriedDevice
+from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.native import llama_release
 from meshinfer.system.native.llama_builds import BuildHost, LlamaBackend, build_of
@@ -183,5 +183,5 @@ def test_doctor_names_a_faster_build(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert ("CUDA" in finding.text, finding.do) == (True, "run `meshinfer engine install`")
     assert install.faster_build(tmp_path, {"CPU", "Vulkan"})
     assert not install.faster_build(tmp_path, {"CPU", "CUDA"})
-    DeviceTrials(tmp_path).record(TriedDevice("llama", "CUDA0", "GeForce", "CUDA"), "it aborted")
+    Verdicts(tmp_path).record(TriedDevice("llama", "CUDA0", "GeForce", "CUDA"), "it aborted")
     assert not install.faster_build(tmp_path, {"CPU", "Vulkan"})
