@@ -143,8 +143,8 @@ def provide_for_gpu(home: Path, index: str = "") -> None:
 def faster_build(home: Path, backends: Collection[str]) -> MeshinferError | None:
     """Advice for an NVIDIA GPU that llama.cpp does not use with CUDA. `backends` are those of the devices that it finds."""
     machine = this_machine()
-    has_failed = any(each.failure and each.device.backend == "CUDA" for each in Verdicts(home).trials())
-    if not machine.nvidia_gpus or "CUDA" in backends or has_failed:
+    failed = {(each.device.engine, each.device.backend) for each in Verdicts(home).trials() if each.failure}
+    if not machine.nvidia_gpus or "CUDA" in backends or (LLAMA, "CUDA") in failed:
         return None
     build, name = build_of(LlamaBackend.CUDA, machine), machine.nvidia_gpus[0].name
     do = "run `meshinfer engine install`"
