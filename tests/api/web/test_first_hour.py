@@ -153,7 +153,7 @@ def chat(page: Page) -> None:
     page.keyboard.press("Tab")
     page.keyboard.press("Escape")
     message, answer = page.get_by_label("Message", exact=True), page.get_by_role("article").last
-    message.fill("What is the capital of France?")
+    message.fill("What is the name of the capital of France?")
     message.press("Enter")
     expect(answer).to_contain_text(re.compile(r"Paris.*first token", re.DOTALL), timeout=LONG_MS)
     expect(button(page, "Send")).to_be_visible()
