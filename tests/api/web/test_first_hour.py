@@ -173,6 +173,7 @@ def look_at_the_mesh(page: Page) -> None:
 
 def copy_a_snippet(page: Page, agent: RunningAgent) -> None:
     go_to(page, "Connect")
+    page.get_by_label("API key in these snippets").fill(KEY)  # the page forgets it at a reload
     for value in (f"{agent.url}/v1", MODEL, KEY):
         expect(page.locator("pre").last).to_contain_text(value)
 
