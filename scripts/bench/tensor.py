@@ -3,9 +3,10 @@
     python -m scripts.bench.tensor [--rtt-ms 0 5] [--rounds 2]        (needs root, for network namespaces)
 
 With each link, the planner first says which placement it would choose and how fast each would be; then they run in turn: one
-node, and a tensor group over direct channels and over MLX's ring. The agents, their runners and the links between them are
+node, and a tensor group over direct channels and over MLX's ring. Before that, requests without any choice show where the
+default begins and ends. The agents, their runners and the links between them are
 real. The agents' homes stay in `--directory`, with the speeds that they have measured. A quiet machine with two cores is assumed:
-each agent is bound to one of them. With one delay and one round, a call takes less than three minutes.
+each agent is bound to one of them. With one delay and one round, a call takes less than five minutes.
 Each all-reduce waits for the slower core, and an idle virtual core takes some tenths of a millisecond to wake up.
 """
 
@@ -36,6 +37,7 @@ CONTEXT = 512
 KINDS = {"Pipeline Libp2p": "one node", "Tensor Libp2p": "two, direct channels", "Tensor MlxRing": "two, MLX's ring"}
 """What is measured, by the preview's `sharding` and `instance_meta`."""
 PATIENCE = 120.0
+DEFAULT_SECONDS = 90.0
 SETTLING_SECONDS = 35.0
 """Links are first measured while the agents start, which makes them look slower, and again after 5, 10 and 20 s. The load of a
 machine is that of the last half minute."""
@@ -88,6 +90,7 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
         wish = {"model_id": MODEL, "prompt_tokens": PROMPT_TOKENS, "output_tokens": ANSWER_TOKENS}
         plans = [each for each in client.ask("GET", "/instance/previews", **wish)["previews"] if not each["error"]]
         by_kind = {kind_of(each): each for each in reversed(plans)}
+        follow_default(client)
         measured: dict[str, list[Any]] = {kind: [] for kind in KINDS}
         for _, (kind, figures) in itertools.product(range(rounds), measured.items()):
             figures.append(run(client, by_kind[kind]))
@@ -107,6 +110,21 @@ def measure(directory: Path, rtt_seconds: float, rounds: int, settling_seconds: 
                 f"| {spread(whole)} s | {'chosen' if kind_of(plans[0]) == kind else ''} |",
                 flush=True,
             )
+
+
+def follow_default(client: Client) -> None:
+    """Send requests for `DEFAULT_SECONDS`, and print each placement that served them, with its rate."""
+    body = {"model": MODEL, "prompt_tokens": PROMPT_TOKENS, "output_tokens": 4 * ANSWER_TOKENS, "mesh": True}
+    served, ends_at = list[tuple[int, float]](), time.monotonic() + DEFAULT_SECONDS
+    while time.monotonic() < ends_at:
+        answer = client.ask("POST", "/bench/completions", body)
+        gaps = (b - a for a, b in itertools.pairwise(answer["token_seconds"]))
+        served.append((len(answer["node_ids"]), 1 / statistics.median(gaps)))
+    for nodes, run_of in itertools.groupby(served, key=lambda each: each[0]):
+        rates = [rate for _, rate in run_of]
+        print(f"default: {len(rates)} requests on {nodes} nodes, {spread(rates)} tokens/s", file=sys.stderr, flush=True)
+    for instance in client.ask("GET", "/instance")["instances"]:
+        client.ask("DELETE", f"/instance/{instance['instance_id']}")
 
 
 def kind_of(preview: Any) -> str:
