@@ -153,7 +153,9 @@ class _LogFile(RotatingFileHandler):
             level = "error" if record.levelno >= logging.ERROR else "warning"
         else:
             level = "info" if is_for_people(record) else "detail"
-        names = tuple(sorted({name for name in known_names().values() if name in shared}))[:64]
+        # A name such as `Ada /home` has lost the part that looks like a path, and the rest must be redacted too.
+        spellings = {each for name in known_names().values() for each in (name, without_paths_and_ids(name))}
+        names = tuple(sorted(name for name in spellings - {"<path>", "<id>"} if name in shared))[:64]
         models = tuple(ModelId(each) for each in known_models() if each in shared)[:64]
         entry = LogEntry(self._number, record.created, level, shared, names, models)
         return msgspec.json.encode(_Line(entry, "" if whole == shared else whole)).decode()

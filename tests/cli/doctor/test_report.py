@@ -34,11 +34,13 @@ def test_without_an_agent_it_has_the_checks_and_the_log_but_nothing_private(
     ]
     text = " and ".join(planted).replace("proxy.acme.example", "https://proxy.acme.example/x")
     note_name("sold", "grandmas-laptop")
+    note_name("lent", "grandmama /home")
     monkeypatch.setattr("meshinfer.base.node_names._models", {})
     note_models(["acme-contracts", "smollm2-135m"])
     with writing_log(tmp_path, (), ()):
         logging.getLogger("meshinfer.mesh.mesh").warning("acme-contracts was deleted, and smollm2-135m was not")
         logging.getLogger("meshinfer.mesh.mesh").warning("grandmas-laptop has %s", text)
+        logging.getLogger("meshinfer.mesh.mesh").warning("grandmama /home is lost")
     monkeypatch.setattr("meshinfer.base.node_names._names", {})  # a later process does not know a removed laptop
     findings = [Finding("disk", text, "ask grandmother"), Finding("warning", "the-salaries")]
     monkeypatch.setattr("meshinfer.cli.report.collecting.run_checks", lambda *_: findings)
