@@ -205,7 +205,8 @@ class CopyDatabase:
                         rows.states[key.decode()] = b"" + state
                     for key, start, data in database.execute("SELECT id, start, data FROM journals"):
                         rows.journals[key.decode()][0 + start] = b"" + data
-                    is_intact = None not in rows.part_sizes.values() and (
+                    sizes: list[int | None] = [*rows.part_sizes.values()]  # SQLite gives None for a damaged part
+                    is_intact = None not in sizes and (
                         self.path.stat().st_size > _CHECKED_BYTES or _is_intact(database)
                     )
                 except AttributeError, TypeError, ValueError:  # a value has the wrong type

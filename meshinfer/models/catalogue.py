@@ -127,7 +127,8 @@ def _choices_in(row: Mapping[str, Any]) -> tuple[ModelForm, ...]:
         return (_described(ModelForm(GGUF_FORM, ModelId(row["model_id"]), row["size_bytes"], (LLAMA_ENGINE,), LLAMA)),)
     mlx, gguf = FORMS[row["alias"]]
     variants: list[ModelForm] = []
-    for each in sorted(row.get("variants", ()), key=lambda each: (-each["bits"], -each["size_bytes"])):
+    rows: list[dict[str, Any]] = row.get("variants", [])
+    for each in sorted(rows, key=lambda each: (-each["bits"], -each["size_bytes"])):
         repository, _, tag = each["name"].partition(":")
         form = replace(gguf if tag else mlx, model_id=with_tag(repository, tag), size_bytes=each["size_bytes"])
         variants.append(_described(replace(form, bits=each["bits"], is_reduced=each["bits"] < USUAL_BITS)))

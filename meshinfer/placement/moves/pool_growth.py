@@ -19,7 +19,7 @@ in the new epoch, as after a failover.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial, reduce
@@ -78,7 +78,7 @@ class PoolGrowth:
         self._planner = planner
         self._eviction = eviction
         self._growing = Locks[ModelId]()
-        self._longest: dict[tuple[ModelId, int], tuple[Hashable, int]] = {}
+        self._longest: dict[tuple[ModelId, int], tuple[object, int]] = {}
         """Caches the longest context that fits (`_longest_beside`), with the inputs of that calculation.
 
         The key is the model and the number of absent nodes that were included.
