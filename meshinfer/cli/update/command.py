@@ -50,6 +50,11 @@ def update(
     place = home_or_default(home).absolute()
     with nullcontext(Path(tempfile.mkdtemp())) if OUTLIVES_COMMAND and not check else temporary_directory() as scratch:
         offer = find_offer(source, scratch, partial(_verify, digest, only_reports=check))
+        if digest and not offer.has_digest:
+            raise BadInput(
+                f"--digest verifies only another laptop's kit, not {offer.place}, so nothing was installed",
+                do="type the whole line that `meshinfer share` shows, or leave out --digest",
+            )
         if not _is_update(offer):
             return
         others = other_laptops(place)

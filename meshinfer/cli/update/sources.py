@@ -47,6 +47,8 @@ class Offer:
     """A second command, which must not be interrupted."""
     variables: dict[str, str] = field(default_factory=dict[str, str])
     is_installed: bool = False
+    has_digest: bool = False
+    """Whether it is another laptop's kit. No other source is compared with a digest."""
 
     @property
     def version(self) -> str:
@@ -265,4 +267,5 @@ def _from_kit(source: KitSource, scratch: Path, verify: Callable[[str], None]) -
         [*KIT_SHELL, str(installer), "--no-models", "--replaces", sys.prefix],
         variables={"MESHINFER_PYTHON": getattr(sys, "_base_executable", sys.executable)},
         is_installed=_is_installed(tree),
+        has_digest=source.directory is None,
     )

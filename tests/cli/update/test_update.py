@@ -129,6 +129,7 @@ def test_bad_sources_change_nothing(tmp_path: Path, ran: Path, monkeypatch: pyte
     for arguments, reason in (
         ((), "was installed from a kit"),
         ((write_wheel(tmp_path, "0.1.0"),), "older than this laptop's"),
+        ((write_wheel(tmp_path, "99.0"), "--digest", "1234"), "verifies only another laptop's kit"),
         ((damaged,), "is no intact wheel"),
         ((other,), "holds no release"),
         ((tmp_path / "missing",), "no release at"),
