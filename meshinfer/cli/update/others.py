@@ -10,6 +10,7 @@ from pathlib import Path
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.background import api_key_of
+from meshinfer.system.kit.contents import release_of
 from meshinfer.transport.home_lock import api_of
 from meshinfer.wire.codec import PROTOCOL_VERSION
 
@@ -65,7 +66,11 @@ def effects(others: Sequence[OtherLaptop] | None, protocol: int) -> list[str]:
 
 def left_behind(others: Sequence[OtherLaptop] | None, version: str, protocol: int) -> str:
     """The names of the laptops that are known to need this release too."""
-    return _names([each for each in others or () if each.protocol < protocol or each.version not in ("", version)])
+
+    def is_behind(laptop: OtherLaptop) -> bool:
+        return laptop.protocol < protocol or (bool(laptop.version) and release_of(laptop.version) < release_of(version))
+
+    return _names([*filter(is_behind, others or ())])
 
 
 def _names(laptops: Sequence[OtherLaptop]) -> str:

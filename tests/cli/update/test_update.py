@@ -190,6 +190,7 @@ def test_with_the_same_protocol_only_the_restart_is_noticed():
     (line,) = effects(laptops, PROTOCOL_VERSION)
     assert "move to ben, chris" in line
     assert left_behind(laptops, "2.0", PROTOCOL_VERSION) == "ben"
+    assert left_behind(laptops, "1.5", PROTOCOL_VERSION) == "ben"
     assert (len(effects(None, PROTOCOL_VERSION)), len(effects(None, NEXT))) == (0, 1)
 
 
