@@ -211,14 +211,14 @@ def _from_git(url: str, revision: str, scratch: Path) -> Offer:
     return Offer(place, tree, installer, is_installed=_is_installed(tree))
 
 
-def _upstream_ahead(clone: Path) -> str:
-    """Fetch the clone's upstream, and return its commit if that is new. Empty for a folder without an upstream."""
+def _upstream_ahead(clone: Path) -> str | None:
+    """Fetch the clone's upstream, and return its commit if that is new. None for a folder without an upstream."""
     if not (clone / ".git").exists():
-        return ""
+        return None
     try:
         _git(clone, "rev-parse", "@{upstream}")
     except MeshinferError:
-        return ""
+        return None
     _git(clone, "fetch", "--quiet")
     own, new = map(int, _git(clone, "rev-list", "--left-right", "--count", "HEAD...@{upstream}").split())
     if own and new:
@@ -232,8 +232,9 @@ def _from_clone(clone: Path, scratch: Path) -> Offer:
     if Path(meshinfer.__file__).resolve().parents[1] != clone.resolve():
         installer = _staged(place, tree, tree, {"url": clone.as_uri(), "dir_info": {}})
         return Offer(place, tree, installer, is_installed=_is_installed(tree))
-    if OUTLIVES_COMMAND or not (commit or (clone / ".git").exists()):
-        raise Refused(f"meshinfer runs from {clone}, which it cannot update", do="update it, then run its installer")
+    if OUTLIVES_COMMAND or commit is None:
+        why = "it cannot update" if OUTLIVES_COMMAND else "follows no upstream branch"
+        raise Refused(f"meshinfer runs from {clone}, which {why}", do="update it, then run its installer")
     # meshinfer runs from this clone, so its files and its dependencies must change together.
     then = ["sh", "-c", 'cd "$0" && git merge --quiet --ff-only "$1" && exec ./scripts/install', place, commit]
     variables = {} if (clone / ".venv").resolve() == Path(sys.prefix).resolve() else {"MESHINFER_VENV": sys.prefix}

@@ -120,6 +120,8 @@ def test_a_clone_moves_only_after_its_trial(tmp_path: Path, ran: Path, monkeypat
     assert (len(json.loads(ran.read_bytes())), ran.with_name("done").exists()) == (2, True)
     commit(repository, "100.0"), commit(clone, "99.1")
     assert "has commits that its upstream lacks" in run(code=1)
+    git(clone, "checkout", "--detach")
+    assert "follows no upstream branch" in run("--check", code=1)
 
 
 def test_bad_sources_change_nothing(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
