@@ -121,6 +121,12 @@ def test_windows_gets_cuda_12_with_its_runtime_in_a_wheel_that_runs(index: Index
     assert libraries(tmp_path) == {"libggml-vulkan.so", "ggml-cuda.added.dll", *runtime}
 
 
+def test_a_working_vulkan_does_not_pass_the_trial_for_cuda(index: Index, archives: Path, installed):
+    index.add("vulkan", "vulkan", first="backend = 'Vulkan'")  # also the base, as there is no wheel for the CPU
+    assert "No CUDA 12 backend from llama.cpp's release: it finds no GPU" in run().stderr
+    assert installed == [LlamaBackend.VULKAN]
+
+
 def test_cuda_12_replaces_a_missing_cuda_13(index: Index, archives: Path, tmp_path: Path):
     index.add("cpu")
     next(archives.glob("*ubuntu-cuda-13*")).unlink()

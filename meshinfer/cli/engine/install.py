@@ -310,7 +310,7 @@ class _Search:
                 wheel = self._with_backend(way.added)
             else:
                 wheel = _fetched(self._index, way.folder) if way.folder else _compiled(way.backend)
-            wheels.try_wheel(wheel, needs_gpu=way.needs_gpu)
+            wheels.try_wheel(wheel, needs_gpu=way.needs_gpu, backend="CUDA" if way.added else "")
         except (MeshinferError, OSError) as error:
             why = error.what if isinstance(error, MeshinferError) else str(error)
             what = f"No {way.backend} wheel" if way.folder else f"No {way.backend} build"

@@ -338,8 +338,10 @@ def wheel_backend(wheel: Path) -> LlamaBackend:
         return backend_of([name for name in archive.namelist() if name.startswith("llama_cpp/lib/")])
 
 
-def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
+def try_wheel(wheel: Path, *, needs_gpu: bool, backend: str = "") -> None:
     """Test a wheel without installing it, by running tiny models in subprocesses.
+
+    With a `backend`, such as `CUDA`, the GPUs of the wheel's other backends do not count.
 
     Raises:
         MeshinferError: it does not load, needs another processor, or has no working GPU although `needs_gpu` is set.
@@ -350,10 +352,10 @@ def try_wheel(wheel: Path, *, needs_gpu: bool) -> None:
                 archive.extractall(scratch, [name for name in archive.namelist() if not name.startswith("lib/")])
         except zipfile.BadZipFile as error:
             raise MeshinferError(f"{wheel} is damaged: {error}") from error
-        try_library(str(scratch), needs_gpu=needs_gpu)
+        try_library(str(scratch), needs_gpu=needs_gpu, backend=backend)
 
 
-def try_library(directory: str = "", *, needs_gpu: bool) -> None:
+def try_library(directory: str = "", *, needs_gpu: bool, backend: str = "") -> None:
     """Test the llama-cpp-python package in `directory`, or the installed package. Raises as `try_wheel` does."""
     environment, features, flags = _environment(directory), build_features(directory, with_gpu=needs_gpu), cpu_flags()
     if flags and (lacking := [name for name, flag in _FLAGS.items() if name in features and flag not in flags]):
@@ -362,7 +364,8 @@ def try_library(directory: str = "", *, needs_gpu: bool) -> None:
         _job(environment, "devices", *([] if needs_gpu else ["--only-cpu"])), type=tuple[FoundDevice, ...]
     )
     if needs_gpu:
-        _try_gpus([each for each in choose_devices(found, DeviceRules()) if not each.is_cpu], environment)
+        gpus = (each for each in choose_devices(found, DeviceRules()) if not each.is_cpu)
+        _try_gpus([each for each in gpus if backend in ("", each.backend)], environment)
 
 
 def _environment(directory: str = "") -> dict[str, str]:
