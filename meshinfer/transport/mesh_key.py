@@ -301,11 +301,12 @@ def _stored_code(home: Path) -> JoinCode | None:
 
 def _roster_with(home: Path, code: JoinCode) -> Roster | None:
     """The stored member list, if `code` is its mesh's current or an earlier join code. Otherwise None."""
-    roster = _stored_roster(home)
+    roster = stored_roster(home)
     return roster if roster and code.reveal() in roster.codes else None
 
 
-def _stored_roster(home: Path) -> Roster | None:
+def stored_roster(home: Path) -> Roster | None:
+    """The member list in `home`. None if it is missing or damaged."""
     if (content := read_secret(home / _ROSTER_FILE, _MAX_ROSTER_BYTES)) is None:
         return None
     try:

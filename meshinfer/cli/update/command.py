@@ -63,7 +63,7 @@ def update(
             _say(note)
         if check:
             return
-        if not yes and (others or is_terminal(sys.stdin)):
+        if not yes and (notes or is_terminal(sys.stdin)):
             confirm("the other laptops would notice this update", "Update this laptop?")
         _install(offer, place)
     if left:

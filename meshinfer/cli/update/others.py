@@ -12,6 +12,7 @@ from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.background import api_key_of
 from meshinfer.system.kit.contents import release_of
 from meshinfer.transport.home_lock import api_of
+from meshinfer.transport.mesh_key import stored_roster
 from meshinfer.wire.codec import PROTOCOL_VERSION
 
 
@@ -24,7 +25,7 @@ class OtherLaptop:
 
 
 def other_laptops(home: Path) -> list[OtherLaptop] | None:
-    """The other members of the mesh. None if no agent runs that could name them."""
+    """The other members of the mesh. None if there are some, but no agent runs that could name them."""
     with suppress(MeshinferError):
         if url := api_of(home):
             key = api_key_of(home)
@@ -43,7 +44,8 @@ def other_laptops(home: Path) -> list[OtherLaptop] | None:
                 for each in members["members"]
                 if (node := each["node_id"]) != own
             ]
-    return None
+    roster = stored_roster(home)
+    return None if roster and len({each.machine_id for each in roster.members}) > 1 else []
 
 
 def effects(others: Sequence[OtherLaptop] | None, protocol: int) -> list[str]:
@@ -55,7 +57,9 @@ def effects(others: Sequence[OtherLaptop] | None, protocol: int) -> list[str]:
     if names := _names([each for each in others if each.protocol == protocol != PROTOCOL_VERSION]):
         lines.append(f"This laptop will work with {names} again.")
     if names := _names([each for each in others if each.protocol == PROTOCOL_VERSION]):
-        lines.append(f"The agent restarts once the mesh is idle. Models with layers here move to {names}, or pause.")
+        present = _names([each for each in others if each.protocol == PROTOCOL_VERSION and each.version])
+        fate = f"move to {present}, or pause" if present else "pause"
+        lines.append(f"The agent restarts once the mesh is idle. Models with layers here {fate}.")
         if protocol != PROTOCOL_VERSION:
             lines.append(
                 f"The protocol changes. This laptop and {names} then count each other as away until their update, and "

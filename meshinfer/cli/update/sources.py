@@ -32,6 +32,11 @@ from meshinfer.system.staged_update import KIT_SCRIPT, KIT_SHELL, OUTLIVES_COMMA
 _SOURCES = "a wheel, a kit's folder, a clone, git+URL, or the address that `meshinfer share` shows on another laptop"
 _ADDRESS = re.compile(r"(?:http://)?([\w.:\[\]%-]+/[0-9a-f]{10})/?", re.ASCII)
 _STAGE = "import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.staged_update import main; main()"
+_MERGE_AND_INSTALL = """cd "$0" && before=$(git rev-parse HEAD) && git merge --quiet --ff-only "$1" || exit 1
+./scripts/install && exit 0
+echo "The installer has failed, so the earlier release is restored." >&2
+git reset --quiet --keep "$before" && ./scripts/install
+exit 1"""
 _GIT_SECONDS = 900.0
 
 
@@ -236,7 +241,7 @@ def _from_clone(clone: Path, scratch: Path) -> Offer:
         why = "it cannot update" if OUTLIVES_COMMAND else "follows no upstream branch"
         raise Refused(f"meshinfer runs from {clone}, which {why}", do="update it, then run its installer")
     # meshinfer runs from this clone, so its files and its dependencies must change together.
-    then = ["sh", "-c", 'cd "$0" && git merge --quiet --ff-only "$1" && exec ./scripts/install', place, commit]
+    then = ["sh", "-c", _MERGE_AND_INSTALL, place, commit]
     variables = {} if (clone / ".venv").resolve() == Path(sys.prefix).resolve() else {"MESHINFER_VENV": sys.prefix}
     return Offer(place, tree, _staged(place, tree, tree, None), then, variables, is_installed=not commit)
 

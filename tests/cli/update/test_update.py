@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 
 import meshinfer
 from meshinfer.base.errors import Refused
+from meshinfer.base.ids import NodeId
 from meshinfer.cli.agents.agent_lookup import require_updated_agent
 from meshinfer.cli.app import app
 from meshinfer.cli.update import command, others, sources
@@ -26,7 +27,9 @@ from meshinfer.extras.kits.server import ShareServer
 from meshinfer.system.kit.contents import KitContents, KitFile, publish_kit
 from meshinfer.system.kit.installation import _redirect_command, this_system
 from meshinfer.system.staged_update import exchange
+from meshinfer.transport.mesh_key import new_join_code, store_roster
 from meshinfer.wire.codec import PROTOCOL_VERSION
+from meshinfer.wire.roster import Roster, RosterEntry
 from tests.cli.scripted_agent import ScriptedAgent
 from tests.outside_tools import required_program
 
@@ -187,6 +190,13 @@ def test_a_member_is_asked_first(tmp_path: Path, ran: Path, agent: ScriptedAgent
     assert "Still to update: ben." in run(wheel, "--yes")
 
 
+def test_a_member_is_asked_first_also_while_its_agent_is_stopped(tmp_path: Path, ran: Path):
+    members = tuple(RosterEntry(NodeId(name)) for name in ("anna", "ben"))
+    store_roster(ran.parent, Roster(new_join_code().reveal(), members=members))
+    assert "The protocol changes" in run(write_wheel(tmp_path, "99.0"), code=1)
+    assert not ran.exists()
+
+
 def test_with_the_same_protocol_only_the_restart_is_noticed():
     laptops = [OtherLaptop("ben", PROTOCOL_VERSION, "1.0"), OtherLaptop("chris", PROTOCOL_VERSION, "2.0")]
     (line,) = effects(laptops, PROTOCOL_VERSION)
@@ -220,3 +230,19 @@ def test_an_agent_of_an_earlier_release_gets_no_command_that_it_may_misread(agen
     agent.says("/topology", {"nodes": {"a": {"version": "0.9.0+0000000"}}})
     with pytest.raises(Refused, match=r"runs 0\.9\.0, which may delete more"):
         require_updated_agent(agent.url, "", "delete more")
+
+
+def test_a_clone_returns_to_its_release_if_the_installer_fails(
+    tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch
+):
+    commit(upstream := tmp_path / "upstream", "98.0")
+    git(tmp_path, "clone", upstream, clone := tmp_path / "clone")
+    monkeypatch.setattr(meshinfer, "__file__", str(clone / "meshinfer" / "__init__.py"))
+    monkeypatch.setattr(sources, "installed_origin", lambda: {"url": clone.as_uri(), "dir_info": {}})
+    commit(upstream, "99.0")
+    (upstream / "scripts" / "install").write_text("#!/bin/sh\nexit 1", encoding="utf-8")
+    git(upstream, "commit", "-am", "Break the installer")
+    run("--yes", code=1)
+    assert '"98.0"' in (clone / "meshinfer" / "__init__.py").read_text(encoding="utf-8")
+    assert ran.with_name("done").exists(), "the earlier release's installer has restored its dependencies"
+    assert "has meshinfer 99.0" in run("--check")
