@@ -162,13 +162,18 @@ class LayerChecks:
         for device_id, device in devices.items():
             if not placement.embedder and await self._is_unchecked(device, placement, seat):
                 order = self._order(placement, seat, device_id, await files())
-                for scope in self._later:
-                    scope.cancel()
+                self._cancel_later_checks()
                 await self._check(device, order, placement, delays_load=True)
+        if devices:  # a check in the background may hold memory that this seat has reserved
+            self._cancel_later_checks()
         for device in devices.values():
             if (verdict := await self._verdict(device, placement)).is_faulty:
                 await self._publish()
                 raise EngineFault(_seat_error(verdict))
+
+    def _cancel_later_checks(self) -> None:
+        for scope in self._later:
+            scope.cancel()
 
     async def _is_unchecked(self, device: TriedDevice, placement: Placement, seat: Seat) -> bool:
         verdict = await self._verdict(device, placement)

@@ -36,7 +36,7 @@ class CheckOrder:
     model_path: str
     engine: str
     device_id: str
-    """The device to check: a llama.cpp device id. With MLX, empty means the GPU, and `CPU_DEVICE` our CPU kernels."""
+    """The engine's id of the device to check. `CPU_DEVICE` means our CPU kernels."""
     start: int
     end: int
     chunk_tokens: int

@@ -163,6 +163,8 @@ class KeysApi(Endpoints):
         if not (name.strip("./") and len(name) <= MAX_LABEL_CHARACTERS and "/" not in name and is_printable_line(name)):
             rule = f"needs 1 to {MAX_LABEL_CHARACTERS} printable characters, with no slash and not only dots"
             raise BadParameter("name", f"a key's name {rule}", do="choose another, such as `phone`")
+        if name in ("(owners)", "(other accounts)"):
+            raise BadParameter("name", f"usage without a key is listed as {name}", do="choose another, such as `phone`")
         key, record = new_key(name)
         async with self._adding:
             if self._named(name):

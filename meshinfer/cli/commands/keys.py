@@ -155,7 +155,8 @@ def _lifetime(expires: str | None) -> dict[str, float | None]:
         if (seconds := end.timestamp() - time.time()) > 0:
             return {"expires_in": seconds}
     raise BadInput(
-        f"--expires {expires[:64]!r} is not a future time", expected="such as 30d, 12h, 2027-06-30, now or never"
+        f"--expires {expires[:64]!r} is not a duration or a future date",
+        expected="such as 30d, 12h, 2027-06-30, now or never",
     )
 
 

@@ -85,7 +85,7 @@ def test_an_overloaded_laptop_drops_out_and_its_link_stays_clean() -> None:
             "node1": True,
         }
         assert (causes(ada)[-1], worst_loss(ada)) == (("overloaded", False), 0)
-        await trio.sleep(45)
+        await trio.sleep(45 + 120)  # a dormant mesh renews its cards every two minutes
         assert {each.pace for each in ada.mesh.topology().nodes} == {"prompt"}
 
     simulate(Cluster(random.Random(1)), scenario, 2)
