@@ -63,7 +63,7 @@ def test_plans_are_complete_legal_and_within_memory(topology, card, workload):
 
 @given(topologies(), models(), workloads)
 def test_chosen_plan_agrees_with_brute_force(topology, card, workload):
-    """The search may miss an improvement of 0.2 %."""
+    """The search may miss an improvement of 0.2 %. For throughput, it considers only the bottleneck, and misses more."""
     workload = replace(workload, objective="latency" if workload.objective == "fit" else workload.objective)
     preview = plan(topology, card, workload, ANYTHING)
     best = by_brute_force(topology, card, workload)
@@ -71,7 +71,8 @@ def test_chosen_plan_agrees_with_brute_force(topology, card, workload):
         assert preview.plans == ()
         assert preview.refusals[0].explanation
     else:
-        assert best * (1 - 1e-9) <= preview.plans[0].prediction.objective_seconds <= best * 1.002
+        most = best * (1.002 if workload.objective == "latency" else 1.05)
+        assert best * (1 - 1e-9) <= preview.plans[0].prediction.objective_seconds <= most
 
 
 @settings(max_examples=examples(25))

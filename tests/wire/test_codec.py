@@ -58,6 +58,8 @@ def value_of(kind, info=None, within=()):
             return st.none()
         case msgspec.inspect.LiteralType(values=values):
             return st.sampled_from(sorted(values))
+        case msgspec.inspect.EnumType(cls=kind):
+            return st.sampled_from(kind)
         case msgspec.inspect.VarTupleType(item_type=item, min_length=low, max_length=high):
             items = value_of(None, item, within)
             return st.lists(items, min_size=low or 0, max_size=min(_few(low, high), (low or 0) + 2)).map(tuple)

@@ -60,10 +60,12 @@ def test_a_pool_grows_on_the_same_runners_and_then_on_more_nodes() -> None:
 def test_a_pool_does_not_grow_onto_a_node_that_the_user_left_out() -> None:
     async def scenario(cluster: Cluster) -> None:
         chosen, origin = cluster.nodes
-        client = origin.services.placer
-        await client.load(Place(MODEL.model_id, SMALL_POOL, Constraints(exclude=(origin.node_id,)), is_fixed=True))
+        placer = origin.services.placer
+        await placer.loader.load(
+            Place(MODEL.model_id, SMALL_POOL, Constraints(exclude=(origin.node_id,)), is_fixed=True)
+        )
         assert await answers(cluster, origin, 1500, 3)
-        assert await client.growth.usable_context(MODEL.model_id) < 4096
+        assert await placer.growth.usable_context(MODEL.model_id) < 4096
         with pytest.raises(NoRoom):
             await answers(cluster, origin, 4096, 3)
         assert placement(origin).node_ids == (chosen.node_id,)

@@ -132,10 +132,10 @@ def test_extra_slots_do_not_make_the_pool_grow():
 @pytest.mark.parametrize(("chosen", "limit"), [(0, 32), (4, 0), (8, 8)], ids=["by 0.7.0", "fixed", "limited"])
 def test_a_remembered_load_keeps_its_slot_limit(chosen: int, limit: int):
     async def scenario(cluster: Cluster) -> None:
-        client = cluster.nodes[0].services.placer
+        placer = cluster.nodes[0].services.placer
         await trio.sleep(5)
-        await client.loads.remember(Place(MODEL.model_id, USUAL, Constraints(max_concurrency=chosen)))
-        await client.restore(MODEL.model_id)
+        await placer.loads.remember(Place(MODEL.model_id, USUAL, Constraints(max_concurrency=chosen)))
+        await placer.loader.restore(MODEL.model_id)
         await cluster.until(cluster.nodes[0].instances)
         assert the_instance(cluster).placement.max_concurrency == limit
 
