@@ -19,6 +19,7 @@ from meshinfer.wire.codec import Registry, decode, encode
 from meshinfer.wire.messages import Lease, PullView
 from meshinfer.wire.records import ORIGIN_RECORDS, RUNNER_RECORDS, CancelSession, OpenSession, Token
 from meshinfer.wire.runner_control import AGENT_MESSAGES, RUNNER_MESSAGES
+from tests.tools.machine_cards import gaming_pc, macbook
 
 KINDS = sorted(
     {
@@ -41,7 +42,10 @@ def value_of(kind, info=None, within=()):
     match node:
         case msgspec.inspect.DataclassType(cls=cls, fields=fields):
             outer = (*within, cls)
-            return st.builds(cls, **{field.name: value_of(None, field.type, outer) for field in fields})
+            values = {field.name: value_of(None, field.type, outer) for field in fields}
+            if cls is NodeCard:  # a card needs exactly one main device
+                values["devices"] = st.sampled_from([macbook().devices, gaming_pc().devices])
+            return st.builds(cls, **values)
         case msgspec.inspect.IntType(ge=low, le=high):
             low = -(2**63) if low is None else int(low)
             return st.integers(low, min(2**63 - 1, int(high)) if high is not None else 2**63 - 1)
