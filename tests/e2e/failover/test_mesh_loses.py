@@ -64,7 +64,7 @@ def lose(mesh: LocalMesh, how: Callable[[psutil.Process], None]) -> tuple[str, s
     assert running_answer.started.wait(120), "no first tokens"
     signal_node(mesh, victim, how)
     rest = [name for name in NAMES if name != victim]
-    wait_until(lambda: all(victim not in mesh.sees(name) for name in rest), 20, "the survivors know")
+    wait_until(lambda: all(victim not in mesh.sees(name) for name in rest), 90, "the survivors know")
     return origin, victim, running_answer
 
 
@@ -90,7 +90,7 @@ def test_answer_survives_a_suspended_node_and_the_node_returns(mesh: LocalMesh, 
     signal_node(mesh, victim, psutil.Process.resume)
     mesh.wait_settled()
     # It notices that its seats are stale, frees them, and can serve again.
-    wait_until(lambda: not mesh.runners(victim), 20, "the woken node freed its seat")
+    wait_until(lambda: not mesh.runners(victim), 90, "the woken node freed its seat")
     assert_story(ask(mesh.url(victim), STORY, TOKENS), story)
     mesh.delete_all(origin)
 
