@@ -19,7 +19,7 @@ UNPACKED = Path.home() / ".cache" / "meshinfer" / "avahi"
 _ROOT = UNPACKED if UNPACKED.exists() else Path("/")
 _DAEMON = _ROOT / "usr" / "sbin" / "avahi-daemon"
 _FILES = {
-    "nsswitch.conf": "passwd: files\ngroup: files\nhosts: files mdns_minimal\n",
+    "nsswitch.conf": "passwd: files\ngroup: files\nhosts: files mdns4_minimal\n",
     "passwd": "root:x:0:0::/root:/bin/sh\navahi:x:0:0::/run/avahi-daemon:/bin/false\n",
     "group": "root:x:0:\navahi:x:0:\n",
 }
@@ -28,7 +28,7 @@ _START_SECONDS = 30.0
 
 
 def why_no_avahi() -> str:
-    if sys.platform == "linux" and not (_DAEMON.exists() and _libraries("libnss_mdns_minimal.so.2")):
+    if sys.platform == "linux" and not (_DAEMON.exists() and _libraries("libnss_mdns4_minimal.so.2")):
         return "it needs avahi-daemon and libnss-mdns, which .ci/run unpacks"
     return needs_root("unshare", "nsenter", "mount")
 
