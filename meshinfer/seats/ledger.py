@@ -61,7 +61,7 @@ class SeatLedger:
         self._usable = {MAIN_POOL: usable_bytes}
         self._lease_seconds = lease_seconds
         self.patience_seconds = 0.0
-        """The mesh's patience with slow nodes. Deadlines wait twice as long, for a lease and its commit may both be late."""
+        """The mesh's patience with slow nodes. Deadlines grow by twice this, because a lease and its commit may both be late."""
         self._load_stall_seconds = load_stall_seconds + compile_seconds
         self._compile_seconds, self._first_use_seconds = compile_seconds, first_use_seconds
         self._seats: dict[SeatKey, HeldSeat] = {}

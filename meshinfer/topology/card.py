@@ -497,7 +497,7 @@ class CardFiles:
     disk_bytes_per_second: Annotated[float, finite(0)] = 0.0
     """Rate at which memory-mapped weights are read from the disk of the model store. 0: not measured."""
     disk_read_bytes_per_second: Annotated[float, finite(0)] = 0.0
-    """Rate of parallel reads, like those of MLX's expert cache, from the model store's disk. 0 if not measured."""
+    """The model store's disk rate with parallel reads, which MLX's expert cache uses. 0 if not measured."""
 
     def part_bytes(self, digests: Collection[str]) -> int:
         """The disk space taken by the layers that this node stores of the models in `digests`."""

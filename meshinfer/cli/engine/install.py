@@ -141,7 +141,7 @@ def provide_for_gpu(home: Path, index: str = "") -> None:
 
 
 def faster_build(home: Path, backends: Collection[str]) -> MeshinferError | None:
-    """Advice for an NVIDIA GPU that llama.cpp does not use with CUDA. `backends` are those of the devices that it finds."""
+    """Advise CUDA if llama.cpp does not use it on this machine's NVIDIA GPU. `backends` lists what llama.cpp uses now."""
     machine = this_machine()
     failed = {(each.device.engine, each.device.backend) for each in Verdicts(home).trials() if each.failure}
     if not machine.nvidia_gpus or "CUDA" in backends or (LLAMA, "CUDA") in failed:

@@ -59,7 +59,7 @@ def can_install(node: NodeCard, extra: str) -> bool:
 
 
 def with_extra(node: NodeCard, extra: str) -> NodeCard:
-    """The node's card as if the optional package `extra` were installed. For an engine, its devices are guessed."""
+    """The node's card as if the optional package `extra` were installed. A new engine's devices are guessed."""
     if not can_install(node, extra):
         return node
     node = replace(node, extras=(*node.extras, extra))

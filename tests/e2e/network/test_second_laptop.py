@@ -83,7 +83,7 @@ def test_bench_compares_the_mesh_with_one_node(room: Room) -> None:
 def test_both_laptops_work_and_the_text_is_right(room: Room) -> None:
     try:
         _share_work_and_lose_a_laptop(room)
-    except Exception as error:
+    except Exception as error:  # the agents' logs are deleted afterwards
         story = [line for _, line in room.story(0) if " DEBUG " not in line]
         error.add_note("\n".join([f"ended: {room.ended_by_themselves()}", *story[-25:]]))
         raise

@@ -1,4 +1,4 @@
-"""A dynamic backend from an archive like those of llama.cpp's release works in the real wheel."""
+"""The real wheel loads a dynamic backend that is packed as llama.cpp's release packs it."""
 
 from __future__ import annotations
 
