@@ -30,9 +30,7 @@ node.
 its slowest recent reply, if that is longer than the limits above, up to 6 s. Nearly all nodes answer in
 milliseconds, so the limits above apply to them.
 
-*Patience.* A node that returns soon after it was declared dead by silence was probably never gone. It may then be
-silent for twice as long, up to 20 s. This patience halves every two minutes. While either end is overloaded, it is 20
-s. It does not apply to a closed connection, so a killed agent is noticed as quickly as ever.
+*Patience.* After false alarms and under overload, a node may be silent for up to 20 s (`mesh.patience`).
 
 *Long links.* The limits above are those of a LAN. TCP's retransmissions and a new handshake take round trips, so each
 limit grows with a neighbour's shortest recent round trip, also up to 6 s.
@@ -79,6 +77,7 @@ from meshinfer.mesh.membership_events import (
     SuspectedOurselves,
     TimePassed,
 )
+from meshinfer.mesh.patience import Patience
 
 MAX_MEMBERS = 2048
 """Maximum size of the member list. It equals the number of nodes whose announcements this node can hold.
@@ -169,13 +168,6 @@ class FailureTimeouts:
 
     One reply of 1.5 s or more raises the timeout to this limit. Five fast replies bring it back to 2 s.
     """
-    false_loss_seconds: float = 10.0
-    """A dead node that returns after a silence of at most this length was lost falsely. Longer ones are mostly sleep."""
-    patience_max_seconds: float = 20.0
-    """The longest silence allowed after false losses or under overload. A lid that closes then is noticed this late."""
-    patience_halves_seconds: float = 120.0
-    overload_seconds: float = 20.0
-    """How long a sign of overload gives the longest patience. It is brief, because a starting agent stalls too."""
     late_seconds: float = 0.25
     """Event-loop delay that adds 1 to Lifeguard's score, which stretches timeouts. A shorter delay adds a fraction."""
     confirmations: int = 3
@@ -285,11 +277,7 @@ class _Member:
     """Whether some relays of the indirect probe did not reply."""
     hung_up: bool = False
     """Whether the member last became suspect through a closed connection rather than through silence."""
-    lost_silent_since: float = -math.inf
-    """When the silence began for which the member was last declared dead."""
-    patience: tuple[float, float] = 0.0, 0.0
-    """The silence that false losses have earned the member, in seconds, and when it was granted."""
-    overloaded_until: float = -math.inf
+    patience: Patience = field(default_factory=Patience)
     reply_seconds: deque[float] = field(default_factory=lambda: deque[float](maxlen=RTT_WINDOW))
 
     @property
@@ -394,17 +382,9 @@ class Membership:
         return member.extra_rtt_seconds if member else 0.0
 
     def patience_seconds(self, node: NodeId, now: float) -> float:
-        """How long `node` may be silent because of false losses or overload. 0 if the usual timeouts apply."""
+        """How long `node` may be silent because of false alarms or overload. 0 if the usual timeouts apply."""
         member = self._members.get(node)
-        return self._patience(member, now) if member else 0.0
-
-    def _patience(self, member: _Member, now: float) -> float:
-        if now < member.overloaded_until:
-            return self._timing.patience_max_seconds
-        seconds, granted_at = member.patience
-        # Decay in steps, so that a timer that is set for the remaining patience does not move.
-        seconds /= 2 ** min(64, (now - granted_at) // self._timing.patience_halves_seconds) if seconds else 1
-        return seconds if seconds > self._timing.dead_max_seconds else 0.0
+        return member.patience.seconds(now) if member else 0.0
 
     def self_doubt(self, now: float) -> float:
         """Lifeguard's local health score: 0 on a healthy node. Each unit lengthens the failure timeouts by 50 %."""
@@ -420,7 +400,7 @@ class Membership:
                 self._doubt.add(min(1.0, seconds / self._timing.late_seconds), now)
                 if self._doubt.units(now) > self._timing.starved_self_doubt:
                     for member in (each for each in self._members.values() if each.connected):
-                        member.overloaded_until = now + self._timing.overload_seconds
+                        member.patience.overloaded(now)
             case SuspectedOurselves():
                 self._doubt.add(1.0, now)
             case Accused(by, suspects):
@@ -484,7 +464,7 @@ class Membership:
                 member.blamed = True
                 effects.append(Probe(node))
             case Overloaded() if member:
-                member.overloaded_until = now + self._timing.overload_seconds
+                member.patience.overloaded(now)
             case CardHeard(node, incarnation, leaving):
                 effects += self._handle_card(node, incarnation, leaving, now)
             case _:
@@ -548,7 +528,7 @@ class Membership:
         to_dead = (timing.dead_round_trips, timing.slow_max_seconds)
         if not member.connected:
             return member.since + limit(timing.redial_grace_seconds, *to_dead)
-        slow = max(timing.slow_factor * member.slowest_seconds, self._patience(member, now))
+        slow = max(timing.slow_factor * member.slowest_seconds, member.patience.seconds(now))
         if member.state == "alive":
             if member.blamed and member.unanswered >= 1:
                 return member.silent_since + max(limit(timing.suspect_after_blame_seconds, *to_suspect), slow / 2)
@@ -598,7 +578,6 @@ class Membership:
 
     def _give_up(self, node: NodeId, member: _Member, now: float) -> list[Effect]:
         """The suspect is unreachable from here: it becomes distant if others reach it, and dead otherwise."""
-        member.lost_silent_since = member.silent_since if member.connected else -math.inf
         if member.connected:
             why = self._describe_silence(member, now)
         else:
@@ -642,9 +621,8 @@ class Membership:
         else:
             member.state, member.since, member.cause = after, now, cause
         effects: list[Effect] = [StateChanged(node, before, after, cause)]
-        if before == "dead" and (silence := now - member.lost_silent_since) <= self._timing.false_loss_seconds:
-            doubled = 2 * max(silence, self._patience(member, now))
-            member.patience = min(doubled, self._timing.patience_max_seconds), now
+        if before in ("suspect", "dead") and trigger in ("answered", "connected", "refuted") and not member.hung_up:
+            member.patience.came_back(now - member.silent_since, now)
         if after == "suspect":
             member.suspected_incarnation, member.hung_up = member.incarnation, trigger == "disconnected"
             member.others, member.reached_by, member.relays_silent, member.redial_failed = "unknown", "", False, False

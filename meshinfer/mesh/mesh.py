@@ -494,7 +494,7 @@ class Mesh:
             self._transport.be_patient(longest)
 
     def patience_seconds(self) -> float:
-        """The longest silence that false losses or overload have earned any neighbour. Normally 0."""
+        """The longest silence that false alarms or overload have earned any neighbour. Normally 0."""
         return self._view.patience_seconds
 
     def _has_slow_end(self, peer: NodeId) -> bool:
@@ -586,7 +586,7 @@ class Mesh:
                     self._paths.suspected(node)
                 elif self._paths and new == "alive":
                     self._paths.reconsider(node)
-                if old == "dead":
+                if old in ("suspect", "dead"):
                     self._update_patience()
                 if old and new == "alive":
                     self._returned_at[node] = trio.current_time()

@@ -39,6 +39,7 @@ from meshinfer.mesh.membership_events import (
     SuspectedOurselves,
     TimePassed,
 )
+from meshinfer.mesh.patience import MOST_SECONDS
 from meshinfer.mesh.view import Bounds
 
 A, B, C, D = NodeId("a"), NodeId("b"), NodeId("c"), NodeId("d")
@@ -159,10 +160,19 @@ def _seconds_until_lost_and_back(machine: Membership, since: float) -> float:
 
 def test_false_losses_earn_a_bounded_patience_that_decays() -> None:
     machine = connected()
-    assert [_seconds_until_lost_and_back(machine, 30.0 * turn) for turn in range(4)] == [1.5, 3, 6, 12]
+    assert [_seconds_until_lost_and_back(machine, 30.0 * turn) for turn in range(4)] == [1.5, 6, 20, 20]
     assert _seconds_until_lost_and_back(machine, 1000.0) == 1.5
     machine.handle(Overloaded(A), 2000.0)
-    assert _seconds_until_lost_and_back(machine, 2000.0) == TIMING.patience_max_seconds
+    assert _seconds_until_lost_and_back(machine, 2000.0) == MOST_SECONDS
+
+
+@pytest.mark.parametrize(("seconds", "patience"), [(0.75, 0), (1.25, 5)])
+def test_a_suspicion_that_lasts_a_second_earns_patience_too(seconds: float, patience: float) -> None:
+    machine = connected()
+    silence(machine, 0.0, seconds)
+    assert machine.state(A) == "suspect"
+    machine.handle(PingAnswered(A), seconds)
+    assert machine.patience_seconds(A, seconds) == patience
 
 
 def test_a_long_absence_earns_no_patience() -> None:
@@ -403,7 +413,7 @@ def test_repeated_stalls_of_this_node_give_its_neighbours_patience_for_a_while()
     for _ in range(20):
         machine.handle(Late(0.3), 1.0)
     assert machine.self_doubt(1.0) == TIMING.self_doubt_max
-    assert [machine.patience_seconds(A, now) for now in (1.0, 30.0)] == [TIMING.patience_max_seconds, 0]
+    assert [machine.patience_seconds(A, now) for now in (1.0, 30.0)] == [MOST_SECONDS, 0]
 
 
 def test_confirmations_do_not_count_when_relays_are_silent() -> None:
