@@ -21,6 +21,7 @@ from meshinfer.api.http.routing import Endpoints, route
 from meshinfer.api.http.validation import validated
 from meshinfer.api.parameters.request_fields import Strict, without_nulls
 from meshinfer.api.security.client_keys import (
+    RESERVED_NAMES,
     ClientKey,
     KeyExpiry,
     caller_name,
@@ -163,7 +164,7 @@ class KeysApi(Endpoints):
         if not (name.strip("./") and len(name) <= MAX_LABEL_CHARACTERS and "/" not in name and is_printable_line(name)):
             rule = f"needs 1 to {MAX_LABEL_CHARACTERS} printable characters, with no slash and not only dots"
             raise BadParameter("name", f"a key's name {rule}", do="choose another, such as `phone`")
-        if name in ("(owners)", "(other accounts)"):
+        if name in RESERVED_NAMES:
             raise BadParameter("name", f"usage without a key is listed as {name}", do="choose another, such as `phone`")
         key, record = new_key(name)
         async with self._adding:

@@ -28,6 +28,8 @@ from meshinfer.wire.model_records import CLIENT_KEY, KEY_EXPIRY, ModelRecord, Mo
 KEY_PREFIX = "mi-"
 """The prefix of every client key. It distinguishes them from the dummy keys that apps send to a keyless server."""
 ID_DIGITS = 16
+RESERVED_NAMES = _OWNERS, _OTHER_ACCOUNTS, _REMOVED_KEYS = "(owners)", "(other accounts)", "(removed keys)"
+"""The names under which usage without a valid key is listed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +113,8 @@ def hash_by_id(registry: ModelRegistry, key_id: str) -> str:
 def caller_name(registry: ModelRegistry, key_id: str) -> str:
     """Whose requests have this key id, for lists and metrics."""
     if not key_id or key_id.startswith(ANONYMOUS):
-        return "(other accounts)" if key_id else "(owners)"
-    return (key.label if (key := key_by_id(registry, key_id)) else "") or "(removed keys)"
+        return _OTHER_ACCOUNTS if key_id else _OWNERS
+    return (key.label if (key := key_by_id(registry, key_id)) else "") or _REMOVED_KEYS
 
 
 def client_key_id(request: Request) -> str:

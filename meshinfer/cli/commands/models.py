@@ -162,7 +162,7 @@ def _choice_text(row: dict[str, Any]) -> str:
 
 
 def _by_fit(rows: list[dict[str, Any]], rooms: Rooms, *, verbose: bool) -> Group:
-    """Group the models: stored, fitting, fitting only with a trade-off (fewer bits, disk reads, a crawl), and too large.
+    """Group the models: stored, fitting, fitting only with a trade-off (fewer bits, disk reads, low speed), and too large.
 
     Without `verbose`, the last two groups show only names.
     """
@@ -184,7 +184,7 @@ def _by_fit(rows: list[dict[str, Any]], rooms: Rooms, *, verbose: bool) -> Group
     for heading, models, details in (
         ("HERE", here, ""),
         (fits, fitting, ""),
-        ("RUNS AT A COST", offered, "fewer bits, disk reads or a crawl; --verbose shows it"),
+        ("RUNS AT A COST", offered, "fewer bits, disk reads or very slow; --verbose shows it"),
         ("NEEDS MORE MEMORY", large, "--verbose shows their sizes"),
     ):
         if models and details and not verbose:
