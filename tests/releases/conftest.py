@@ -26,15 +26,21 @@ def copy_home(release: str, directory: Path) -> Path:
 
 
 def home_with_batches(release: str, directory: Path) -> Path:
-    """Release 0.5.0's home with what `release` has added. The batches are dated today, because they expire."""
+    """Release 0.5.0's home with what `release` has added. Batches and responses are dated today, because they expire."""
     home = copy_home("0.5.0", directory)
     shutil.copytree(DATA / release / "home", home, dirs_exist_ok=True)
     for path in filter(Path.is_file, home.iterdir()):
         make_private(path)
-    for job in (home / "batch-jobs").iterdir():
+    for job in home.glob("batch-jobs/*"):
         os.utime(job)
-    with closing(sqlite3.connect(home / "batches" / "batches.sqlite")) as database, database:
+    for path in home.glob("*/*.sqlite"):
+        if path.stem in ("batches", "responses"):
+            _date_today(path)
+    return home
+
+
+def _date_today(path: Path) -> None:
+    with closing(sqlite3.connect(path)) as database, database:
         for key, state in database.execute("SELECT id, state FROM requests").fetchall():
             dated = msgspec.msgpack.encode(msgspec.msgpack.decode(state) | {"touched_at": time.time()})
             database.execute("UPDATE requests SET state = ? WHERE id = ?", (dated, key))
-    return home
