@@ -262,7 +262,9 @@ class AgentParts:
             describe_found=files.describe_found,
             layers_path=files.layers_path,
             start_runner=RunnerProcess.start,
-            open_channel=lambda offer: open_origin_channel(offer, certificate, timeout_seconds=DIAL_SECONDS),
+            open_channel=lambda offer: open_origin_channel(
+                offer, certificate, timeout_seconds=DIAL_SECONDS, patience_seconds=mesh.patience_seconds()
+            ),
             origin_certificate_der=certificate.der,
             shared_port=network.shared_port,
             block_store=BlockStore(cache_directory(models_home)),

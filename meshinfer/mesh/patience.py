@@ -38,7 +38,7 @@ class Patience:
     def came_back(self, silence_seconds: float, now: float) -> None:
         """Record that the neighbour was suspected or declared dead, and has answered after this silence."""
         if _FALSE_ALARM_SECONDS[0] <= silence_seconds <= _FALSE_ALARM_SECONDS[1]:
-            earned = max(_SILENCE_FACTOR * silence_seconds, 2 * self._earned(now))
+            earned = max(_SILENCE_FACTOR * silence_seconds, self._earned(now))
             self._earned_seconds, self._earned_at = min(earned, MOST_SECONDS), now
 
     def overloaded(self, now: float) -> None:

@@ -331,8 +331,9 @@ class RunnerChannels:
             await channels.aclose(channels.lost or "this node is shutting down")
 
     async def _connect(self, instance: Instance) -> InstanceChannels:
+        seconds = CONNECT_SECONDS + 2 * self._this_node.mesh.patience_seconds()  # either stage may be late
         try:
-            with trio.fail_after(CONNECT_SECONDS):
+            with trio.fail_after(seconds):
                 last_index = instance.placement.stages[-1][0]
                 # Dial the last stage first: it needs the channel for tokens before the first stage admits a session.
                 last = await self._dial_within_reach(instance, last_index)
@@ -344,7 +345,7 @@ class RunnerChannels:
                     raise
         except trio.TooSlowError as error:
             raise PeerLost(
-                f"the runners of instance {instance.instance_id} did not answer within {CONNECT_SECONDS:.0f} s"
+                f"the runners of instance {instance.instance_id} did not answer within {seconds:.0f} s"
             ) from error
         return InstanceChannels(instance, first, last, self._this_node.called)
 

@@ -103,7 +103,7 @@ class OriginChannel:
 
 
 async def open_origin_channel(
-    offer: ChannelOffer, certificate: Certificate, *, timeout_seconds: float
+    offer: ChannelOffer, certificate: Certificate, *, timeout_seconds: float, patience_seconds: float = 0.0
 ) -> OriginChannel:
     """Open the offered channel. The runner has accepted it when this returns.
 
@@ -115,6 +115,7 @@ async def open_origin_channel(
         certificate: this origin's certificate, already sent to the runner's agent. All channels to one instance must
             use the same certificate, because the last stage identifies a session's origin by its fingerprint.
         timeout_seconds: for all attempts together.
+        patience_seconds: added to that and to each TLS handshake, because a node is overloaded.
 
     Raises:
         Unanswered: see `transport.dialling.is_unanswered`.
@@ -123,7 +124,7 @@ async def open_origin_channel(
     """
     context = client_context(certificate, offer.certificate_der)
     failures: list[MeshinferError] = [PeerLost("no answer in time")]
-    began = trio.current_time()
+    began, timeout_seconds = trio.current_time(), timeout_seconds + patience_seconds
     with trio.move_on_after(timeout_seconds):
         for pause in retry_pauses():
             attempts: list[MeshinferError] = []
@@ -132,6 +133,7 @@ async def open_origin_channel(
                 failures = attempts or failures
                 try:
                     plain, seconds = await _connect(host, offer)
+                    seconds += patience_seconds
                     if offer.is_movable and offer.ticket and _leaves_machine(plain):
                         return OriginChannel(await _movable(plain, context, offer, timeout_seconds, seconds))
                     return OriginChannel(await _welcomed(plain, context, offer, seconds))

@@ -11,18 +11,21 @@ import trio
 from trio.testing import MockClock
 
 from meshinfer.base.errors import NoRoom
-from meshinfer.base.ids import ModelId
+from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB
 from meshinfer.extras.simulator.cards import model_card
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.exact_answers import exact_answer
 from meshinfer.extras.simulator.exact_embedder import embedder_card, exact_vectors
 from meshinfer.failover.absences import STALL_SECONDS, NodeAway
+from meshinfer.mesh.patience import MOST_SECONDS, Patience
 from meshinfer.node.election import elect
+from meshinfer.seats.channels import SeatChannels
+from meshinfer.sessions.runner_channels import CONNECT_SECONDS, IDLE_SECONDS
 from meshinfer.topology.card import NodeCard
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.embeddings import EmbedderInput
-from meshinfer.wire.messages import MODEL_INFO, ModelInfo, ModelInfoRequest
+from meshinfer.wire.messages import MODEL_INFO, ChannelOffer, ModelInfo, ModelInfoRequest, OpenChannel
 from tests.sim.failover.test_waiting import OTHER, disconnect, room
 from tests.sim.whole_agents import SMALL_MODEL, three_of
 
@@ -39,7 +42,7 @@ async def starve(cluster: Cluster, node: SimNode, seconds: float) -> None:
 @asynccontextmanager
 async def second_stall(cluster: Cluster, seconds: float = 15) -> AsyncGenerator[None]:
     """Enters when the second node counts as lost, after an earlier false alarm."""
-    await starve(cluster, cluster.nodes[1], 4)
+    await starve(cluster, cluster.nodes[1], 2.5)
     await trio.sleep(5)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(starve, cluster, cluster.nodes[1], seconds)
@@ -58,6 +61,24 @@ async def test_a_new_request_outwaits_a_stall_of_the_last_other_node(autojump_cl
         cluster.kill(cluster.nodes[2])
         async with second_stall(cluster):
             await chat(cluster)
+
+
+async def test_a_channel_to_an_overloaded_node_may_open_slowly(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with room(3) as cluster:
+        await chat(cluster)
+        await trio.sleep(2 * IDLE_SECONDS)
+        ask = SeatChannels.ask
+
+        async def ask_slowly(channels: SeatChannels, node: NodeId, request: OpenChannel) -> ChannelOffer:
+            await trio.sleep(CONNECT_SECONDS + 1)
+            return await ask(channels, node, request)
+
+        monkeypatch.setattr(SeatChannels, "ask", ask_slowly)
+        monkeypatch.setattr(Patience, "seconds", lambda *_: MOST_SECONDS)
+        await trio.sleep(5)
+        await chat(cluster)
 
 
 async def test_a_request_outwaits_a_planner_that_has_lost_another_node(autojump_clock: MockClock) -> None:

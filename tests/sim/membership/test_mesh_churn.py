@@ -116,7 +116,7 @@ async def test_slow_node_does_not_count_as_lost_while_it_answers(autojump_clock,
             await watch_all_see(sim, everyone, stall, apart=[slow])
             sim.network.resume(slow)
             await watch_all_see(sim, everyone, 0.3, apart=[slow])
-        await trio.sleep(15)  # after some quick answers, the usual deadline applies again
+        await trio.sleep(480)  # after its patience has decayed, the usual deadline applies again
         sim.network.stop(slow)
         rest = everyone - {slow}
         await sim.wait(lambda: sim.all_see(rest, by=rest), STOPPED_SECONDS)
