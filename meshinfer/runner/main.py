@@ -17,8 +17,8 @@
     grammar --fd N …          track grammars for structured output; the runner sends commands over the pipe N
 
 All commands except `seat` and `grammar` are short jobs. They print one line of JSON; on failure it is {"error": …} and
-the exit code is 1. Seats, `describe`, `check` and `speed` use the engine interface. MLX-specific jobs import MLX inside
-their functions, because `prepare_process` has to run first.
+the exit code is 1. Seats, `layers` and `speed` use the engine interface. Jobs that belong to one engine are in
+`engine.jobs`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ import sys
 import time
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -41,15 +40,13 @@ from typing import NoReturn
 import msgspec
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.base.ids import parse_model_id
 from meshinfer.base.threads import exit_on_thread_resource_error, pause
+from meshinfer.engine import jobs
 from meshinfer.engine.interface import find_engine
-from meshinfer.engine.mlx.machine.cuda import choose_gpus, spare_the_gpu, use_cuda
-from meshinfer.engine.mlx.machine.platform import Platform, choose_reference, prepare_process
+from meshinfer.engine.mlx.machine.cuda import choose_gpus, use_cuda
+from meshinfer.engine.mlx.machine.platform import choose_reference, prepare_process
 from meshinfer.machine.other_programs import probe_loads, wait_for_calm, watching_others
 from meshinfer.models.engine_crashes import unexpected_error
-from meshinfer.models.formats.filenames import TENSOR_USES
-from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.system.hardware.cpu import cpu_timer, thread_count, usable_cores
 from meshinfer.system.hardware.disk_speed import mapped_read_rate, parallel_read_rate
 from meshinfer.system.native.gpu_backends import hide_gpus
@@ -104,8 +101,6 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(name)s: %(message)s", stream=sys.stderr)
     if given.command in {"seat", "grammar", "speed"}:
         prefer_low_latency()
-    if given.command in {"describe", "check"}:
-        spare_the_gpu()
     match given.command:
         case "seat":
             from meshinfer.runner.seat_process import be_seat  # noqa: PLC0415 - would double other commands' start-up
@@ -113,13 +108,13 @@ def main() -> None:
             exit_on_thread_resource_error()
             be_seat(parent_socket(given.fd))
         case "describe":
-            _job(lambda: _describe(given.directory, given.model_id, given.digest))
+            _job(lambda: jobs.describe(given.directory, given.model_id, given.digest))
         case "check":
-            _job(lambda: _check(given.directory))
+            _job(lambda: jobs.check(given.directory))
         case "tokenizer":
-            _job(lambda: _tokenizer(given.directory))
+            _job(lambda: jobs.tokenizer(given.directory))
         case "params":
-            _job(lambda: _params(given.directory))
+            _job(lambda: jobs.params(given.directory))
         case "template":
             _job(lambda: _template(given.file))
         case "derive":
@@ -130,19 +125,19 @@ def main() -> None:
             follow_grammars(MessageSocket(parent_socket(given.fd), MAX_RECORD_BYTES), given.directory, given.vocabulary)
             os._exit(0)
         case "reference":
-            _job(lambda: _reference(given.directory, given.question))
+            _job(lambda: jobs.reference(given.directory, given.question))
         case "buffers":
-            _job(_buffers)
+            _job(jobs.buffers)
         case "devices":
-            _job(lambda: _devices(only_cpu=given.only_cpu))
+            _job(lambda: jobs.devices(only_cpu=given.only_cpu))
         case "trial":
-            _job(lambda: _trial(given.device))
+            _job(lambda: jobs.trial(given.device))
         case "layers":
             _job(lambda: _layers(given.directory, is_reference=given.side == "reference"))
         case "speed":
             _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes, given.device, given.disk))
         case _:
-            _job(_accelerator)
+            _job(jobs.accelerator)
 
 
 def _job(work: Callable[[], str]) -> NoReturn:
@@ -161,16 +156,6 @@ def _job(work: Callable[[], str]) -> NoReturn:
     os._exit(code)  # skip Python's shutdown, during which MLX's threads may abort the process
 
 
-def _describe(directory: Path, model_id: str, digest: str) -> str:
-    from meshinfer.engine import gguf_model  # noqa: PLC0415 - loads tokenizers
-
-    describe = gguf_model.describe if stored_gguf(directory) else find_engine().describe
-    card, uses = describe(directory, parse_model_id(model_id), digest)
-    listed = [(file, tensor, *use) for (file, tensor), use in uses.items()]
-    (directory / TENSOR_USES).write_text(json.dumps(listed), encoding="utf-8")
-    return msgspec.json.encode(card).decode()
-
-
 def _derive(files: list[Path], directory: Path) -> str:
     from meshinfer.engine.gguf_model import derive_files  # noqa: PLC0415 - loads tokenizers
     from meshinfer.text.gguf.templates import TemplateNote  # noqa: PLC0415
@@ -181,11 +166,6 @@ def _derive(files: list[Path], directory: Path) -> str:
     return json.dumps({"extra": extra, "weight_bytes": weight_bytes, "notes": notes, "template_notes": on_template})
 
 
-def _check(directory: Path) -> str:
-    find_engine().check(directory)
-    return json.dumps({"runs": True})
-
-
 def _template(file: Path) -> str:
     from meshinfer.text.templates.chat_template import ChatTemplate  # noqa: PLC0415 - loads Jinja
 
@@ -194,57 +174,6 @@ def _template(file: Path) -> str:
     except (MeshinferError, UnicodeDecodeError) as error:
         raise BadInput(error.what if isinstance(error, MeshinferError) else "it is not text") from error
     return json.dumps({"compiles": True})
-
-
-def _tokenizer(directory: Path) -> str:
-    # Keep transformers from querying the hub: all the files that it needs are in the directory.
-    os.environ["HF_HUB_OFFLINE"] = "1"
-    from meshinfer.engine.mlx.loading.slow_tokenizer import build_tokenizer  # noqa: PLC0415 - takes seconds
-
-    build_tokenizer(directory)
-    return json.dumps({"built": True})
-
-
-def _params(directory: Path) -> str:
-    prepare_process(only_models=True)
-    from meshinfer.engine.mlx.vlm.consolidated import write_small_files  # noqa: PLC0415 - after prepare_process
-
-    write_small_files(directory)
-    return json.dumps({"built": True})
-
-
-def _accelerator() -> str:
-    platform: Platform = prepare_process(build=True, only_models=True)
-    return json.dumps(
-        {
-            "computes_float32": platform.computes_float32,
-            "accelerator": platform.accelerator,
-            "device_memory_bytes": platform.device_memory_bytes or None,
-            "blas": platform.blas,
-            "keeps_weights": platform.keeps_weights,
-            "kernels": str(platform.kernels.path or ""),
-            "slow_because": platform.kernels.slow_because,
-        }
-    )
-
-
-def _devices(*, only_cpu: bool) -> str:
-    choose_gpus(only_cpu=only_cpu)
-    from meshinfer.engine.llama.machine.devices import find_devices  # noqa: PLC0415 - needs the extra
-    from meshinfer.engine.llama.machine.trial import try_device  # noqa: PLC0415
-
-    found = find_devices()
-    with suppress(OSError):  # Skip the trial if its test models cannot be written, as on a full disk.
-        try_device(CPU_DEVICE)
-    return msgspec.json.encode(found).decode()
-
-
-def _trial(device_id: str) -> str:
-    choose_gpus(only_cpu=False)
-    from meshinfer.engine.llama.machine.trial import try_device  # noqa: PLC0415 - needs the extra
-
-    try_device(device_id)
-    return json.dumps({"works": True})
 
 
 def _layers(directory: Path, *, is_reference: bool) -> str:
@@ -269,20 +198,6 @@ def _layers(directory: Path, *, is_reference: bool) -> str:
         pause(0.05)
     (write_reference if is_reference else compare_with_reference)(model, order, directory)
     return json.dumps({"checked": True})
-
-
-def _reference(directory: Path, question: Path) -> str:
-    platform = prepare_process(only_models=True)
-    from meshinfer.engine.mlx.reference import answer_reference  # noqa: PLC0415 - after prepare_process
-
-    return json.dumps(answer_reference(directory, json.loads(question.read_bytes()), platform))
-
-
-def _buffers() -> str:
-    platform = prepare_process(only_models=True)
-    from meshinfer.engine.mlx.machine.buffer_trial import compare_buffer_limits  # noqa: PLC0415 - after prepare_process
-
-    return json.dumps(compare_buffer_limits(on_cpu=platform.is_cpu))
 
 
 def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: str, disk: Path | None) -> str:

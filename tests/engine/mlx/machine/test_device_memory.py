@@ -122,7 +122,8 @@ def test_a_failed_allocation_is_no_damaged_model(
 
 FAILING_RUNNER = """
 from meshinfer.runner import main as runner
-runner.prepare_process(only_models=True)
+from meshinfer.engine.mlx.machine.platform import prepare_process
+prepare_process(only_models=True)
 from meshinfer.engine.mlx.stepping import MlxStage
 def fail(*_):
     raise RuntimeError("cudaMallocAsync(&data, size, stream) failed: out of memory")

@@ -12,10 +12,10 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
+from meshinfer.engine import jobs
 from meshinfer.engine.mlx.loading.structure import arrays_in
 from meshinfer.engine.mlx.machine import buffer_trial, memory
 from meshinfer.engine.mlx.steps import step_parts
-from meshinfer.runner import main as runner
 from meshinfer.wire.records import OpenSession, Sampling
 from tests.engine.mlx import gpu_path_kit
 from tests.engine.mlx.gpu_path_kit import DeviceLog, Instance, compilation, on_a_cpu
@@ -143,7 +143,7 @@ def test_a_step_ahead_stays_behind_the_step_that_holds_a_large_kv_cache(monkeypa
 def test_the_self_test_decodes_with_both_limits(monkeypatch: pytest.MonkeyPatch):
     compare, submissions = buffer_trial.compare_buffer_limits, recorded(monkeypatch)
     monkeypatch.setattr(buffer_trial, "compare_buffer_limits", lambda **given: compare(**given, rounds=2, count=2))
-    result = json.loads(runner._buffers())
+    result = json.loads(jobs.buffers())
     assert [each.keys() for each in result["rounds"]] == [{"lifted", "default"}] * 2
     assert result["same_tokens"]
     assert 2 * sum(each.limits == DEFAULTS for each in submissions) == len(submissions) > 0
