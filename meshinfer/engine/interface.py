@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from meshinfer.base.ids import ModelId
+    from meshinfer.engine.layer_check import CheckedModel
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
     from meshinfer.prefix_cache.blocks import KvBlock, Payload
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from meshinfer.wire.embeddings import EmbedderInput
     from meshinfer.wire.frames import Frame, Tensor
     from meshinfer.wire.images import Image, ImageLayout
+    from meshinfer.wire.layer_check import CheckOrder
     from meshinfer.wire.records import Sampling
     from meshinfer.wire.runner_control import LoadSeat
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
@@ -85,6 +87,9 @@ class ComputeDevice:
 class Engine(Protocol):
     """An inference library, such as MLX or llama.cpp. Each method imports only the parts of it that it needs."""
 
+    def choose_gpus(self, *, only_cpu: bool) -> None:
+        """Select the GPUs that this process sees, before it computes. The default engine keeps its main device."""
+
     def prepare(self) -> ComputeDevice:
         """Import the library and initialise the device, so that a spare runner can load a seat without delay."""
         ...
@@ -103,12 +108,24 @@ class Engine(Protocol):
         ...
 
     def measure(
-        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
+        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int, device_id: str = ""
     ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
         """Measure the compute speed for each kind of weights in `kinds`, in about `seconds` overall.
 
-        If `memory_bytes` is not 0, also test whether that much memory can be allocated.
+        If `memory_bytes` is not 0, also test whether that much memory can be allocated. `device_id` is one of the
+        devices that an offloading engine has listed.
         """
+        ...
+
+    def tune_cpu(self, unless_disturbed: Callable[[Callable[[], Any]], Any]) -> None:
+        """Measure and store the engine's best settings for this CPU, if it has any and they are due.
+
+        `unless_disturbed` returns a measurement's result, or None if other programs have interfered. The next speed
+        probe then tries again.
+        """
+
+    def checked_model(self, order: CheckOrder, *, is_reference: bool) -> CheckedModel:
+        """Prepare a new process for one side of the layer check, and open the model."""
         ...
 
     def load(

@@ -127,7 +127,7 @@ def device_probe(
 
     async def ask(question: ProbeQuestion) -> SpeedReport:
         seconds = MEASURING_SECONDS / min(max(1, len(card().devices_of(device.engine))), SHARING_DEVICES)
-        question = replace(question, device_id=device.device_id, seconds=seconds)
+        question = replace(question, device_id=device.device_id, engine=device.engine, seconds=seconds)
         with suppress(EngineFault):  # retry once, because a suspend can cause a fault
             return await ask_process(question)
         try:

@@ -23,6 +23,7 @@ from meshinfer.system.processes import ChildOutput, last_line, reported_error
 from meshinfer.system.signals import exit_code_text
 from meshinfer.topology.compile_times import CUDA_COMPILE_SECONDS
 from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
 
 MEASURING_SECONDS = 5.0
@@ -55,7 +56,8 @@ class ProbeQuestion:
     memory_bytes: int
     """Bytes that the probe tries to allocate; 0 skips the allocation test."""
     device_id: str = ""
-    """The llama.cpp device to measure, or empty to measure MLX."""
+    """The device of `engine` to measure, or empty for the main device."""
+    engine: str = DEFAULT_ENGINE
     seconds: float = MEASURING_SECONDS
     disk: Path | None = None
     """A directory whose disk to measure. With no `kinds` and no `memory_bytes`, the probe loads no engine."""
@@ -97,7 +99,7 @@ async def ask_process(question: ProbeQuestion) -> SpeedReport:
     arguments += ["--kinds", ",".join(kind for kind, _ in question.kinds)]
     arguments += ["--shapes", ",".join(str(shape) for _, shape in question.kinds)]
     arguments += ["--memory-bytes", str(question.memory_bytes)]
-    arguments += ["--device", question.device_id] if question.device_id else []
+    arguments += ["--engine", question.engine, "--device", question.device_id] if question.device_id else []
     arguments += ["--disk", str(question.disk)] if question.disk else []
     is_cuda = os.environ.get(DEVICE_VARIABLE, "") not in {"", CPU}
     compiles = question.device_id != CPU_DEVICE if question.device_id else is_cuda

@@ -33,7 +33,6 @@ import traceback
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
-from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -43,8 +42,6 @@ from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.threads import exit_on_thread_resource_error, pause
 from meshinfer.engine import jobs
 from meshinfer.engine.interface import find_engine
-from meshinfer.engine.mlx.machine.cuda import choose_gpus, use_cuda
-from meshinfer.engine.mlx.machine.platform import choose_reference, prepare_process
 from meshinfer.machine.other_programs import probe_loads, wait_for_calm, watching_others
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.system.hardware.cpu import cpu_timer, thread_count, usable_cores
@@ -53,7 +50,7 @@ from meshinfer.system.native.gpu_backends import hide_gpus
 from meshinfer.system.priority import lower_priority, prefer_low_latency
 from meshinfer.system.processes import MessageSocket, error_line, parent_socket
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.wire.layer_check import ORDER_FILE, START_FILE, CheckOrder
 from meshinfer.wire.records import MAX_RECORD_BYTES
 from meshinfer.wire.speed_probe import LayerShape, SpeedReport
@@ -87,7 +84,8 @@ def main() -> None:
     speed.add_argument("--shapes", default="", help="one for each kind, such as 576x1536x9x3x49152")
     speed.add_argument("--seconds", type=float, default=5.0)
     speed.add_argument("--memory-bytes", type=int, default=0, help="0: do not test memory")
-    speed.add_argument("--device", default="", help="measure llama.cpp on this one of its devices")
+    speed.add_argument("--engine", default=DEFAULT_ENGINE)
+    speed.add_argument("--device", default="", help="one of the devices that the engine has listed")
     speed.add_argument("--disk", type=Path, help="measure the disk of this directory; alone, it needs no engine")
     reference = commands.add_parser("reference")
     reference.add_argument("directory", type=Path)
@@ -135,7 +133,8 @@ def main() -> None:
         case "layers":
             _job(lambda: _layers(given.directory, is_reference=given.side == "reference"))
         case "speed":
-            _job(lambda: _speed(given.kinds, given.shapes, given.seconds, given.memory_bytes, given.device, given.disk))
+            asked = given.kinds, given.shapes, given.seconds, given.memory_bytes
+            _job(lambda: _speed(*asked, given.engine, given.device, given.disk))
         case _:
             _job(jobs.accelerator)
 
@@ -180,18 +179,7 @@ def _layers(directory: Path, *, is_reference: bool) -> str:
     from meshinfer.engine.layer_check import compare_with_reference, write_reference  # noqa: PLC0415 - loads NumPy
 
     order = msgspec.json.decode((directory / ORDER_FILE).read_bytes(), type=CheckOrder)
-    if order.engine == LLAMA_ENGINE:
-        choose_gpus(only_cpu=is_reference or order.device_id == CPU_DEVICE)
-        from meshinfer.engine.llama.machine.checked_model import LlamaCheckedModel  # noqa: PLC0415 - needs the extra
-
-        model = LlamaCheckedModel(order, is_reference=is_reference)
-    else:
-        if is_reference:
-            choose_reference(without_kernels=order.device_id == CPU_DEVICE)
-        platform = prepare_process(only_models=True)
-        from meshinfer.engine.mlx.machine.checked_model import MlxCheckedModel  # noqa: PLC0415 - after prepare_process
-
-        model = MlxCheckedModel(order, platform)
+    model = find_engine(order.engine).checked_model(order, is_reference=is_reference)
     while not (is_reference or (directory / START_FILE).exists()):
         if not directory.exists():
             raise BadInput("the check was abandoned")
@@ -200,7 +188,9 @@ def _layers(directory: Path, *, is_reference: bool) -> str:
     return json.dumps({"checked": True})
 
 
-def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: str, disk: Path | None) -> str:
+def _speed(
+    kinds: str, shapes: str, seconds: float, memory_bytes: int, engine_name: str, device: str, disk: Path | None
+) -> str:
     # Lower the probe's priority so that other programs get the CPU first. This has no effect where Linux gives each
     # process session an equal CPU share. The session's own priority is left alone, because the probe would then starve
     # on a machine that is never idle. It cannot delay runners, since it is killed when one has work.
@@ -213,24 +203,16 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     disk_rates = (mapped_read_rate(disk), parallel_read_rate(disk)) if disk else (0.0, 0.0)
     if disk and not named and not memory_bytes:
         return msgspec.json.encode(SpeedReport((), None, time.monotonic() - began, *disk_rates)).decode()
-    if device == CPU_DEVICE:
-        hide_gpus()
-    elif device:
-        use_cuda()
-    engine = find_engine(LLAMA_ENGINE if device else DEFAULT_ENGINE)
+    engine = find_engine(engine_name)
+    engine.choose_gpus(only_cpu=device == CPU_DEVICE)
     engine.prepare()
-    measure = engine.measure
-    if device:
-        from meshinfer.engine.llama.machine import speed  # noqa: PLC0415 - needs the extra
-
-        measure = partial(speed.measure, device_id=device)
     # Wait for the CPU load to drop before measuring: a newly started agent is also pre-starting a runner process.
     wait_for_calm(seconds)
     if device == CPU_DEVICE:
-        _tune_threads()
+        engine.tune_cpu(_unless_disturbed)
     began = time.monotonic()
     with watching_others() as shares:
-        measured, memory = measure(list(zip(named, given, strict=True)), seconds, memory_bytes)
+        measured, memory = engine.measure(list(zip(named, given, strict=True)), seconds, memory_bytes, device)
     peak, usual = probe_loads(shares, usable_cores())
     # Record how much load from other programs has slowed the measurement. A single thread that is timed by its CPU time
     # is unaffected by that load.
@@ -239,12 +221,8 @@ def _speed(kinds: str, shapes: str, seconds: float, memory_bytes: int, device: s
     return msgspec.json.encode(SpeedReport(measured, memory, time.monotonic() - began, *disk_rates)).decode()
 
 
-def _tune_threads() -> None:
-    """Tune llama.cpp's thread counts if due. If other programs interfere, the next speed probe tries again."""
-    from meshinfer.engine.llama.machine import tuning  # noqa: PLC0415 - needs the extra
-
-    if tuning.are_threads_due():
-        with watching_others() as shares:
-            counts = tuning.measure_threads()
-        if not probe_loads(shares, usable_cores())[0]:
-            tuning.remember_threads(counts)
+def _unless_disturbed[T](measure: Callable[[], T]) -> T | None:
+    """Return the result of `measure`, or None if other programs have interfered."""
+    with watching_others() as shares:
+        result = measure()
+    return None if probe_loads(shares, usable_cores())[0] else result

@@ -16,7 +16,6 @@ from typing import NoReturn
 from meshinfer.base.errors import MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.threads import pause
 from meshinfer.engine.interface import Engine, find_engine
-from meshinfer.engine.mlx.machine.cuda import choose_gpus
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.pipeline.connections.agent_connection import AgentConnection
@@ -30,7 +29,6 @@ from meshinfer.pipeline.seat_loop import SeatLoop, SeatStopped
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.system.processes import SOCKET_ARGUMENT, module_command
-from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.topology.placement import Seat
 from meshinfer.wire.runner_control import (
     AgentMessage,
@@ -74,9 +72,8 @@ def be_seat(connection: socket.socket) -> NoReturn:
         while isinstance(load := first.get(), PrepareEngine):
             find_engine(load.engine).prepare()
         seat = _seat(load)
-        if seat.engine == LLAMA_ENGINE:
-            choose_gpus(only_cpu=not seat.offload.gpus)
         engine = find_engine(seat.engine)
+        engine.choose_gpus(only_cpu=not seat.offload.gpus)
         device = engine.prepare()
         log.info("seat %d computes on %s, %s", load.seat_index, device.name, device.operations)
         progress.timer = device.timer

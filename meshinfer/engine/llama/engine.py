@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
 from meshinfer.base.units import MIB
@@ -23,17 +23,21 @@ from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
 from meshinfer.engine.llama.loading.cuts import layer_count
 from meshinfer.engine.llama.loading.describe import check_runs, describe
 from meshinfer.engine.llama.pending_array import LlamaSampler
+from meshinfer.engine.mlx.machine.cuda import choose_gpus
 from meshinfer.system.hardware.cpu import cpu_timer, thread_count
 from meshinfer.system.hardware.memory import map_large_blocks
+from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import Offload
 
 if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
+    from meshinfer.engine.layer_check import CheckedModel
     from meshinfer.engine.llama.drafting.draft_model import LlamaDraftModel
     from meshinfer.engine.llama.layer_range import LayerRange
     from meshinfer.engine.llama.stage import LlamaStage
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
+    from meshinfer.wire.layer_check import CheckOrder
     from meshinfer.wire.runner_control import LoadSeat
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
 
@@ -52,6 +56,9 @@ class LlamaEngine(Engine):
     def __init__(self) -> None:
         self._stage: LlamaStage | None = None
 
+    def choose_gpus(self, *, only_cpu: bool) -> None:
+        choose_gpus(only_cpu=only_cpu)
+
     def prepare(self) -> ComputeDevice:
         """Prepare the process for llama.cpp. No GPU is initialised yet, because each seat specifies its own."""
         map_large_blocks(_MAPPED_BLOCK_BYTES)
@@ -69,11 +76,23 @@ class LlamaEngine(Engine):
         return describe(directory, model_id, digest)
 
     def measure(
-        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
+        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int, device_id: str = ""
     ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
         from meshinfer.engine.llama.machine.speed import measure
 
-        return measure(kinds, seconds, memory_bytes)
+        return measure(kinds, seconds, memory_bytes, device_id or CPU_DEVICE)
+
+    def tune_cpu(self, unless_disturbed: Callable[[Callable[[], Any]], Any]) -> None:
+        from meshinfer.engine.llama.machine import tuning
+
+        if tuning.are_threads_due() and (counts := unless_disturbed(tuning.measure_threads)):
+            tuning.remember_threads(counts)
+
+    def checked_model(self, order: CheckOrder, *, is_reference: bool) -> CheckedModel:
+        choose_gpus(only_cpu=is_reference or order.device_id == CPU_DEVICE)
+        from meshinfer.engine.llama.machine.checked_model import LlamaCheckedModel
+
+        return LlamaCheckedModel(order, is_reference=is_reference)
 
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]

@@ -17,21 +17,24 @@ from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
-from meshinfer.engine.mlx.machine.platform import Platform, prepare_process
+from meshinfer.engine.mlx.machine.platform import Platform, choose_reference, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.embedders import embedder_settings
 from meshinfer.models.formats.extras import needed_extra
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.planning.vlm_types import is_general
 from meshinfer.system.hardware.memory import map_large_blocks
+from meshinfer.topology.devices import CPU_DEVICE
 
 if TYPE_CHECKING:
     from meshinfer.base.ids import ModelId
+    from meshinfer.engine.layer_check import CheckedModel
     from meshinfer.engine.mlx.drafting.draft_model import DraftModel
     from meshinfer.engine.mlx.loading.loader import LoadedSeat, LoadObserver
     from meshinfer.engine.mlx.stepping import MlxStage
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
+    from meshinfer.wire.layer_check import CheckOrder
     from meshinfer.wire.runner_control import LoadSeat
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
 
@@ -104,14 +107,23 @@ class MlxEngine(Engine):
         return describe_with_uses(directory, model_id, digest)
 
     def measure(
-        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int
+        self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int, device_id: str = ""
     ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
+        del device_id  # MLX has only the main device
         platform = _prepared()
         from meshinfer.engine.mlx.machine.memory_trial import TRIAL_SECONDS, try_memory
         from meshinfer.engine.mlx.machine.speed import measure_speeds
 
         measured = measure_speeds(kinds, platform, seconds - (TRIAL_SECONDS if memory_bytes else 0.0))
         return measured, try_memory(memory_bytes) if memory_bytes else None
+
+    def checked_model(self, order: CheckOrder, *, is_reference: bool) -> CheckedModel:
+        if is_reference:
+            choose_reference(without_kernels=order.device_id == CPU_DEVICE)
+        platform = _prepared()
+        from meshinfer.engine.mlx.machine.checked_model import MlxCheckedModel
+
+        return MlxCheckedModel(order, platform)
 
     def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> MlxStage:
         platform = _prepared()

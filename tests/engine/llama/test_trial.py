@@ -54,7 +54,7 @@ def test_a_full_gpu_gets_no_verdict(fault: Path):
 def test_a_probe_that_aborts_is_a_fault(fault: Path):
     fault.write_text("abort 0")
     with pytest.raises(EngineFault, match="invalid device function"):
-        trio.run(ask_process, ProbeQuestion((("q4_k", LayerShape()),), 0, GPU, seconds=0.1))
+        trio.run(ask_process, ProbeQuestion((("q4_k", LayerShape()),), 0, GPU, "llama", seconds=0.1))
 
 
 def test_the_installer_rejects_a_build_whose_listed_gpu_aborts(fault: Path):
