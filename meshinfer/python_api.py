@@ -34,6 +34,7 @@ from meshinfer.cli.options import api_url
 from meshinfer.config import default_home
 from meshinfer.models.catalogue import open_alias
 from meshinfer.system.file_names import checked_path, typed_path
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.transport.home_lock import agent_runs, api_of, pid_of
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
@@ -47,7 +48,7 @@ class PlannedLayers:
     """The node's name."""
     start: int
     end: int
-    engine: str = field(default="mlx", compare=False)
+    engine: str = field(default=DEFAULT_ENGINE, compare=False)
     """`mlx`, or `llama` for llama.cpp."""
     runs_on: str = field(default="", compare=False)
     """A human-readable description of the engine and its devices."""
@@ -172,7 +173,7 @@ class Node:
                 names.get(seat["node_id"], seat["node_id"]),
                 seat["start"],
                 seat["end"],
-                seat.get("engine", "mlx"),
+                seat.get("engine", DEFAULT_ENGINE),
                 runs_on,
             )
             for seat, runs_on in zip(best["seats"], best.get("runs_on") or repeat(""), strict=False)

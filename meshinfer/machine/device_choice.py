@@ -18,7 +18,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshinfer.topology.devices import MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice
-from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
 _SOFTWARE = re.compile(r"llvmpipe|lavapipe|swiftshader|basic render", re.IGNORECASE)
@@ -62,17 +61,8 @@ def choose_devices(found: Sequence[FoundDevice], rules: DeviceRules) -> tuple[En
     for each in (*(device for device in found if device.is_cpu), *_distinct_gpus(with_reserved_memory(found))):
         pool = _pool(each, rules)
         if pool is not None and (pool == MAIN_POOL or not rules.is_further):
-            devices.append(
-                EngineDevice(
-                    each.device_id,
-                    each.name,
-                    each.backend,
-                    each.total_bytes,
-                    _shares_ram(each),
-                    pool,
-                    engine=LLAMA_ENGINE,
-                )
-            )
+            use = each.device_id, each.name, each.backend, each.total_bytes
+            devices.append(EngineDevice(*use, _shares_ram(each), pool, engine=each.engine))
     return tuple(devices[:MAX_DEVICES])
 
 

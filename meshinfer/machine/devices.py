@@ -34,15 +34,16 @@ from meshinfer.machine.usable_memory import NEWS_SHARE, OUT_OF_MEMORY_SECONDS, c
 from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
-from meshinfer.models.formats.extras import LLAMA, installed_llama_build
+from meshinfer.models.formats.extras import installed_build
+from meshinfer.planning.devices.engines import extra_of
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.memory import available_bytes, total_bytes
 from meshinfer.system.native.gpu_backends import VULKAN_VARIABLE
 from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.card_changes import CardChanges, CardUpdate
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice, MemoryPool
-from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice, MemoryPool, listed
+from meshinfer.topology.engines import profile_of
 from meshinfer.wire.found_devices import FoundDevice
 
 log = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class DevicePorts:
     measure: Callable[[EngineDevice, str], Awaitable[None]]
     """Measures a device with the given llama.cpp build and publishes its speeds on the card, until cancelled."""
     ask: Callable[[bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices
-    build: Callable[[], str] = installed_llama_build
+    build: Callable[[str], str] = installed_build
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
     """Returns the total RAM and the part available to runners. Like `rules` and `build`, it blocks."""
     trials: Verdicts | None = None
@@ -157,7 +158,7 @@ class NodeDevices:
 
         The key "" holds a failure to list the devices.
         """
-        self._mlx_warnings: list[MeshinferError] = []
+        self._main_warnings: list[MeshinferError] = []
         self._is_announced = False
         self._room: dict[str, tuple[int, int]] = {}
         """Total bytes and bytes available to runners, for each memory pool besides the main one."""
@@ -198,7 +199,7 @@ class NodeDevices:
     def withdraw(self) -> None:
         """Take the devices off the card until `run` is called again."""
         self._is_announced = False
-        self._ports.announce(devices=self._ports.card().with_devices(LLAMA_ENGINE, ()).devices, pools=())
+        self._ports.announce(devices=listed([self._ports.card().main_device]), pools=())
 
     async def run(self) -> None:
         """Keep the card up to date with the installed llama.cpp build and the free memory, until cancelled."""
@@ -256,14 +257,16 @@ class NodeDevices:
             self._warnings[device_id] = warning
             self._announce()
 
-    async def _read_mlx_failures(self) -> None:
-        """Load the warnings for this machine's GPUs that failed in MLX, even if their own nodes have since left."""
+    async def _read_main_failures(self) -> None:
+        """Load the warnings for this machine's GPUs that failed as main devices, even if their nodes have left."""
         verdicts = await trio.to_thread.run_sync(self._ports.trials.trials) if self._ports.trials else []
-        self._mlx_warnings = [each.warning for each in verdicts if each.failure and each.device.engine != LLAMA_ENGINE]
+        self._main_warnings = [
+            it.warning for it in verdicts if it.failure and not profile_of(it.device.engine).offloads
+        ]
 
     async def _read_build(self) -> str:
-        is_offered = LLAMA_ENGINE in self._settings.offered_engines(self._ports.card().extras)
-        return await trio.to_thread.run_sync(self._ports.build) if is_offered else ""
+        extra = extra_of(self._settings.offered_engines(self._ports.card().extras))
+        return await trio.to_thread.run_sync(partial(self._ports.build, extra)) if extra else ""
 
     async def _follow_memory(self, build: str) -> None:
         """Track free memory until another llama.cpp build is installed, or a retried device listing succeeds."""
@@ -279,7 +282,7 @@ class NodeDevices:
                 await self._read_gpus()
             if trio.current_time() >= self._ram_read_at + RAM_SECONDS:
                 await self._read_ram()
-            await self._read_mlx_failures()
+            await self._read_main_failures()
             self._announce()
             if await own_dormancy().sleep_to_refresh(LOOK_SECONDS):
                 await self._read_ram()
@@ -295,7 +298,7 @@ class NodeDevices:
             self._warn("", warning)
         self._note_gpus(found, {device.pool for device in chosen} - in_use)
         await self._read_ram()
-        await self._read_mlx_failures()
+        await self._read_main_failures()
 
     async def _read_gpus(self) -> None:
         idle, self._gpus_read_at = self._idle_gpus(), trio.current_time()
@@ -351,12 +354,12 @@ class NodeDevices:
         if not self._is_announced:
             return
         card = self._ports.card()
-        measured = {replace(each, speeds=(), faults=(), capability=0.0): each for each in card.devices_of(LLAMA_ENGINE)}
+        measured = {replace(each, speeds=(), faults=(), capability=0.0): each for each in card.engine_devices}
         devices = tuple(measured.get(each, each) for each in self._devices())
-        warnings = [*([] if card.main_node_id else self._mlx_warnings), *self._warnings.values()]
+        warnings = [*([] if card.main_node_id else self._main_warnings), *self._warnings.values()]
         fields: CardChanges = {
-            "engines": self._settings.offered_engines((LLAMA,) if devices else ()),
-            "devices": card.with_devices(LLAMA_ENGINE, devices).devices,
+            "engines": self._settings.offered_engines({profile_of(each.engine).extra for each in devices}),
+            "devices": listed([card.main_device, *devices]),
             "pools": self._offered(),
             "device_faults": tuple(str(each)[:640] for each in warnings[:MAX_DEVICES]),
         }

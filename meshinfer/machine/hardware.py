@@ -42,7 +42,7 @@ from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.system.native import llama_kernels
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU, EngineDevice
-from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE, profile_of
 from meshinfer.wire.runner_control import NAN_REASON
 
 log = logging.getLogger(__name__)
@@ -135,7 +135,7 @@ class NodeHardware:
             nursery.start_soon(probe.run, name="speed probe")
 
     def _identify(self, engine: str, device_id: str) -> TriedDevice | None:
-        if engine == LLAMA_ENGINE:
+        if profile_of(engine).offloads:
             return self.devices.tried(device_id)
         main = self._ports.this_node.own_card().main_device
         if main.device_id != device_id:

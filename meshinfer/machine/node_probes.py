@@ -152,7 +152,7 @@ def device_probe(
             ask=ask,
             arithmetic=device.arithmetic,
             is_slowed=lambda: device.is_cpu and card().slowdown > 1,
-            file_name=f"speed-llama-{quote(device.device_id, safe='')}.json",
+            file_name=f"speed-{device.engine}-{quote(device.device_id, safe='')}.json",
             own_card=card if device.is_cpu else None,  # the cores do not limit a GPU's speed
             device=device,
             must_give_way=lambda: room().must_give_way,

@@ -26,11 +26,12 @@ import msgspec
 
 from meshinfer.base.bounds import at_least, finite, sized
 from meshinfer.machine.throttling import GREATEST_FACTOR, NEWS_RATIO
+from meshinfer.planning.files.model_form import GGUF_FORM
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.devices import DeviceUse
-from meshinfer.topology.engines import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE, profile_of
 from meshinfer.topology.graph import quantise
 from meshinfer.topology.speed import SLOW_MODELS_LIMIT, KindSpeed, NodeSpeed, Rate, SlowModel, engine_kind
 from meshinfer.wire.speed_probe import GGUF_KINDS, LayerShape, MeasuredKind, SpeedReport, is_kind
@@ -91,11 +92,12 @@ def wanted_kinds(
     those nodes' models. Each shape includes the recurrent layer types from both sources.
     """
     wanted: dict[str, LayerShape] = {}
-    is_mlx = engine == DEFAULT_ENGINE
+    only_gguf = profile_of(engine).form == GGUF_FORM
+    usual = USUAL_GGUF_KIND if only_gguf else USUAL_KIND
 
     def want(kind: str, shape: LayerShape, recurrences: Iterable[str] = ()) -> None:
-        if is_kind(kind) if is_mlx else kind in GGUF_KINDS:
-            own = engine_kind(kind, arithmetic) if is_mlx else kind
+        if kind in GGUF_KINDS if only_gguf else is_kind(kind):
+            own = kind if only_gguf else engine_kind(kind, arithmetic)
             wanted[own] = wanted.get(own, replace(shape, recurrences=())).with_recurrences(recurrences)
 
     runnable = (card for card in held if engine in card.engine_names)
@@ -105,7 +107,7 @@ def wanted_kinds(
         want(card.head_kind, shape)
     sources = (device for card in others for device in card.devices_of(engine))
     published = {(each.kind, _recurrences(each.speed)) for source in sources for each in source.speeds}
-    for kind, recurrences in sorted(published) or ([] if wanted else [(USUAL_KIND if is_mlx else USUAL_GGUF_KIND, ())]):
+    for kind, recurrences in sorted(published) or ([] if wanted else [(usual, ())]):
         want(kind, LayerShape(), recurrences)
     return dict(list(wanted.items())[:KINDS_LIMIT])
 

@@ -29,7 +29,7 @@ from meshinfer.system.hardware.memory import available_bytes, footprint_bytes, w
 from meshinfer.system.host import has_unified_memory, system_name
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.card_changes import CardUpdate
-from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.engines import profile_of
 from meshinfer.wire.runner_control import Heartbeat
 
 log = logging.getLogger(__name__)
@@ -276,7 +276,8 @@ class UsableMemory:
 
     def _unlisted_bytes(self) -> int:
         card = self._card()
-        if not has_unified_memory() and any(it.shares_ram and not it.is_cpu for it in card.devices_of(LLAMA_ENGINE)):
+        gpus = (each for each in card.engine_devices if profile_of(each.engine).offloads and not each.is_cpu)
+        if not has_unified_memory() and any(each.shares_ram for each in gpus):
             # An integrated GPU's buffers take RAM outside the resident set.
             return max(0, _beyond_resident(self._heartbeats()) - _in_further_pools(card))
         return unlisted_bytes(self._heartbeats())

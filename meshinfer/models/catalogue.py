@@ -249,7 +249,7 @@ def name_for_mlx(text: str, held: Collection[str]) -> str:
     """
     forms = forms_named(text)
     is_open = len(forms) == 2 and text.strip().removesuffix(LATEST) not in held
-    return forms[0].model_id if is_open and forms[1].engines == (LLAMA_ENGINE,) else text
+    return forms[0].model_id if is_open and DEFAULT_ENGINE not in forms[1].engines else text
 
 
 def instead_of(name: str, architecture: str, size_bytes: int) -> str:

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from meshinfer.base.errors import BadInput, CorruptModel, EngineFault, MeshinferError
 from meshinfer.models.engine_crashes import is_interruption, is_start_crash
-from meshinfer.models.formats.extras import installed_llama_build
+from meshinfer.models.formats.extras import installed_build
 from meshinfer.models.formats.filenames import FORMATS_USED
 from meshinfer.topology.placement import Placement, Seat
 
@@ -105,8 +105,8 @@ class FailedLoads:
         return [each for each in self._failures if now < each.expires_at and attempt.repeats(each.attempt, each.code)]
 
 
-def files_state(directories: Iterable[Path], *, with_llama: bool) -> Hashable:
-    """Fingerprint the files in these directories and, if `with_llama`, the llama.cpp build. This call blocks."""
+def files_state(directories: Iterable[Path], extra: str) -> Hashable:
+    """Fingerprint the files in these directories and the build of the engine's `extra`. This call blocks."""
     found: set[tuple[Path, int, int, int]] = set()
     for directory in directories:
         with suppress(OSError):
@@ -114,4 +114,4 @@ def files_state(directories: Iterable[Path], *, with_llama: bool) -> Hashable:
                 if path.name != FORMATS_USED and path.is_file():
                     status = path.stat()
                     found.add((path, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
-    return hash((frozenset(found), installed_llama_build() if with_llama else ""))
+    return hash((frozenset(found), installed_build(extra)))

@@ -44,7 +44,6 @@ from meshinfer.seats.seat_states import ROLES
 from meshinfer.seats.spare_runner import REFILL_SECONDS, SpareRunner
 from meshinfer.topology.cache_rules import ALL_MODELS
 from meshinfer.topology.devices import MAIN_POOL
-from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.topology.seat_channels import dialled_by
 from meshinfer.wire.runner_control import (
@@ -325,7 +324,7 @@ class SeatRunners:
     async def _new_attempt(self, key: SeatKey, placement: Placement, directories: list[Path]) -> LoadAttempt:
         """Return the record of a new load attempt, or raise the error of a failed load that it would repeat."""
         seat = placement.seats[key.seat_index]
-        read = partial(files_state, directories, with_llama=placement.engine_of(seat) == LLAMA_ENGINE)
+        read = partial(files_state, directories, placement.profile_of(seat).extra)
         files = await self._this_node.in_thread(read)
         attempt = LoadAttempt(placement, seat, (files, self._this_node.own_card().main_device.name))
         if known := self._failed_loads.known_failure(attempt, trio.current_time()):

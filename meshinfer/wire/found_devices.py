@@ -1,12 +1,13 @@
-"""The result of `python -m meshinfer.runner devices`: the devices that llama.cpp finds on this machine."""
+"""The result of `python -m meshinfer.runner devices`: the devices that an offloading engine finds on this machine."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from meshinfer.base.bounds import sized
 from meshinfer.topology.devices import CPU_DEVICE, Bytes
+from meshinfer.topology.engines import EngineName
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +24,7 @@ class FoundDevice:
     """The device's PCI address, such as `0000:03:00.0`. Empty if the driver reports none."""
     reserved_bytes: Bytes = 0
     """RAM that the firmware has reserved for an integrated GPU. 0 if none or unknown."""
+    engine: EngineName = field(kw_only=True)
 
     @property
     def is_cpu(self) -> bool:

@@ -46,7 +46,7 @@ if sys.argv[1] == "trial":
     sys.exit(getattr(llama_cpp, "at_first_kernel", 0))
 backend = getattr(llama_cpp, "backend", "CUDA")
 gpu = {"device_id": "GPU0", "name": "Radeon 780M", "backend": backend, "total_bytes": 1, "free_bytes": 1}
-print(json.dumps([gpu] * llama_cpp.has_gpu))
+print(json.dumps([gpu | {"engine": "llama"}] * llama_cpp.has_gpu))
 """
 """The jobs `devices` and `trial`, for the substitute of the binding."""
 

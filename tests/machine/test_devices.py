@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,13 +29,14 @@ from tests.planning.devices.test_engines import LARGE, best
 from tests.tools.gpus import fake_nvidia_smi
 
 RTX = "NVIDIA GeForce RTX 4070"
-CPU = FoundDevice("CPU", "Ryzen 7", "CPU", 32 * GIB, 32 * GIB)
-RADEON = FoundDevice("Vulkan0", "Radeon RX 7800 XT (RADV NAVI32)", "Vulkan", 16 * GIB, 10 * GIB, bus_id="0000:03:00.0")
-ROCM = FoundDevice("ROCm0", "Radeon RX 7800 XT", "ROCm", 16 * GIB, 10 * GIB)
-IRIS = FoundDevice("Vulkan1", "Intel Iris Xe", "Vulkan", 16 * GIB, 16 * GIB, is_integrated=True)
-METAL = FoundDevice("MTL0", "Apple M3", "Metal", 24 * GIB, 24 * GIB, is_integrated=True)
-LLVMPIPE = FoundDevice("Vulkan0", "llvmpipe (LLVM 20.1.8, 256 bits)", "Vulkan", 32 * GIB, 32 * GIB)
-CUDA = FoundDevice("CUDA0", RTX, "CUDA", 12 * GIB, 11 * GIB, bus_id="0000:01:00.0")
+found_device = partial(FoundDevice, engine="llama")
+CPU = found_device("CPU", "Ryzen 7", "CPU", 32 * GIB, 32 * GIB)
+RADEON = found_device("Vulkan0", "Radeon RX 7800 XT (RADV NAVI32)", "Vulkan", 16 * GIB, 10 * GIB, bus_id="0000:03:00.0")
+ROCM = found_device("ROCm0", "Radeon RX 7800 XT", "ROCm", 16 * GIB, 10 * GIB)
+IRIS = found_device("Vulkan1", "Intel Iris Xe", "Vulkan", 16 * GIB, 16 * GIB, is_integrated=True)
+METAL = found_device("MTL0", "Apple M3", "Metal", 24 * GIB, 24 * GIB, is_integrated=True)
+LLVMPIPE = found_device("Vulkan0", "llvmpipe (LLVM 20.1.8, 256 bits)", "Vulkan", 32 * GIB, 32 * GIB)
+CUDA = found_device("CUDA0", RTX, "CUDA", 12 * GIB, 11 * GIB, bus_id="0000:01:00.0")
 FIRST = replace(CUDA, device_id="Vulkan2", backend="Vulkan")
 SECOND = replace(FIRST, device_id="Vulkan3", bus_id="0000:02:00.0")
 ON_FIRST = DeviceRules(KnownGpu(RTX, FIRST.bus_id), (KnownGpu(RTX, SECOND.bus_id),))
@@ -108,7 +110,7 @@ class Machine:
             lambda: self.rules,
             self.measure,
             self.ask,
-            lambda: self.build,
+            lambda _: self.build,
             lambda: (32 * GIB, 20 * GIB),
             self.trials,
             self.run_trial,
@@ -188,7 +190,7 @@ async def test_a_failed_device_leaves_the_card_at_once_also_if_that_cannot_be_st
 )
 async def test_memory_that_the_firmware_reserves_is_offered(ram: int, reserved: int, pool: int) -> None:
     """A Ryzen AI Max with 128 GB. Not every system reports the reservation."""
-    gpu = FoundDevice("Vulkan0", "Radeon 8060S", "Vulkan", 112 * GIB, 112 * GIB, True, reserved_bytes=reserved * GIB)
+    gpu = found_device("Vulkan0", "Radeon 8060S", "Vulkan", 112 * GIB, 112 * GIB, True, reserved_bytes=reserved * GIB)
     machine = Machine(found=(gpu, replace(CPU, total_bytes=ram * GIB)))
     machine.announce(memory_usable_bytes=(ram - 5) * GIB)
     async with machine.running():

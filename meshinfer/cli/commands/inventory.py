@@ -150,13 +150,13 @@ def ps(
 
 def _processor(seat: SeatAnswer, node: NodeAnswer, *, verbose: bool) -> str:
     """The device on which a seat computes. `verbose` adds the engine, the CPU's name and the experts' location."""
-    from meshinfer.topology.engines import LLAMA_ENGINE, engine_title
+    from meshinfer.topology.engines import profile_of
 
     runs_on: str = seat.get("runs_on") or node.get("accelerator", "?")
     if verbose:
         return printable(runs_on)
-    if seat.get("engine") == LLAMA_ENGINE:  # for a llama.cpp seat, only `runs_on` lists the devices in use
-        return printable(runs_on.removeprefix(f"{engine_title(LLAMA_ENGINE)} on ").partition(", ")[0])
+    if (engine := profile_of(seat.get("engine", ""))).offloads:  # only `runs_on` lists such a seat's devices
+        return printable(runs_on.removeprefix(f"{engine.title} on ").partition(", ")[0])
     return without_cpu_name(node.get("accelerator", "?"))
 
 

@@ -75,6 +75,8 @@ def load(
     layers: LayersOption = None,
 ) -> None:
     """Load a model now, and again after each restart of the agent, until `meshinfer stop`."""
+    from meshinfer.topology.engines import profile_of
+
     options = context, concurrency, strategy, channel, activations, draft, kv_cache, engine, experts_on_disk or None
     if placement is not None and (nodes or layers or any(each is not None for each in options)):
         raise BadInput(
@@ -127,7 +129,7 @@ def load(
             err.print(f"Its nodes exchange activations over {used}, which is not encrypted.", soft_wrap=True)
         if note := kv_cache_note(instance["placement"], kv_cache):
             err.print(note, soft_wrap=True)
-        if any(seat.get("engine") == "llama" for seat in instance["seats"]):
+        if any(profile_of(seat.get("engine", "")).offloads for seat in instance["seats"]):
             devices = dict.fromkeys(seat.get("runs_on", "") for seat in instance["seats"])
             err.print(printable(f"It runs with {'; '.join(devices)}."), soft_wrap=True)
         if instance["placement"].get("mtp"):

@@ -28,7 +28,7 @@ from meshinfer.config import Settings
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.lan_access import refusal
 from meshinfer.models.disk import ModelsDirectory, free_for_models
-from meshinfer.models.formats.extras import installed_extras, installed_llama_build
+from meshinfer.models.formats.extras import LLAMA, installed_build, installed_extras
 from meshinfer.system.files import remove, temporary_directory
 from meshinfer.system.hardware.memory import available_bytes, is_commit_limited, total_bytes
 from meshinfer.system.hardware.nvidia import UnusedGpu
@@ -39,7 +39,7 @@ from meshinfer.system.native import llama_kernels
 from meshinfer.system.network.local_network import port_obstacle
 from meshinfer.system.privacy import private_temporary
 from meshinfer.topology.devices import EngineDevice
-from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 
 LITTLE_DISK_BYTES = 5 * GIB
 """Free disk space below which a notice is shown. A model of 8 billion parameters at 4 bits takes 4.5 GiB."""
@@ -176,9 +176,9 @@ def llama_devices(home: Path) -> list[Finding]:
     from meshinfer.machine.devices import device_rules, find_devices  # noqa: PLC0415 - takes a second
 
     here = settings(home)[0]
-    if LLAMA_ENGINE not in here.offered_engines((LLAMA_ENGINE,)):
+    if LLAMA_ENGINE not in here.offered_engines((LLAMA,)):
         return []
-    found, warning = trio.run(find_devices) if LLAMA_ENGINE in installed_extras() else ((), None)
+    found, warning = trio.run(find_devices) if LLAMA in installed_extras() else ((), None)
     findings = [Finding("llama.cpp", warning.what, warning.do, "notice" if found else "bad")] if warning else []
     wants_gpu = "none" not in here.gpus and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1")
     if wants_gpu and (faster := faster_build(home, {each.backend for each in found})):
@@ -216,7 +216,7 @@ def _llama_failure(home: Path, device: EngineDevice) -> MeshinferError | None:
     from meshinfer.machine.device_trials import run_trial  # noqa: PLC0415
     from meshinfer.machine.verdicts import TrialVerdict, TriedDevice, Verdicts  # noqa: PLC0415
 
-    tried = TriedDevice.of(device, installed_llama_build())
+    tried = TriedDevice.of(device, installed_build(profile_of(device.engine).extra))
     verdict = Verdicts(home).verdict(tried)
     if verdict is None and not device.is_cpu:
         try:

@@ -38,11 +38,11 @@ from meshinfer.models.forms import (
 from meshinfer.planning.failover.disk_repair import LEAST_TOKENS_PER_SECOND
 from meshinfer.planning.files.form_choice import WORTH_REMINDING
 from meshinfer.planning.files.model_form import GGUF_FORM, MLX_FORM
-from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE
+from meshinfer.topology.engines import PROFILES
 from meshinfer.topology.graph import Topology
 
 _WHAT_FITS = "`meshinfer models list` shows what fits"
-_ENGINE_FOR = {MLX_FORM: DEFAULT_ENGINE, GGUF_FORM: LLAMA_ENGINE}
+_ENGINE_FOR = {each.form: each.name for each in PROFILES.values()}
 
 
 def chosen_forms(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import platform
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from meshinfer.base.ids import NodeId
@@ -11,7 +12,8 @@ from meshinfer.cli.agents.agent_lookup import store_of
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.model_files.model_fit import THIS_MACHINE
 from meshinfer.config import Settings
-from meshinfer.models.formats.extras import LLAMA, installed_extras
+from meshinfer.models.formats.extras import installed_extras
+from meshinfer.planning.devices.engines import offloading
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.cpu import usable_cores
 from meshinfer.system.hardware.gpu_drivers import largest_gpu_bytes
@@ -28,7 +30,6 @@ from meshinfer.topology.devices import (
     listed,
     main_device,
 )
-from meshinfer.topology.engines import LLAMA_ENGINE
 
 
 def own_card(home: Path | None) -> NodeCard:
@@ -40,13 +41,13 @@ def own_card(home: Path | None) -> NodeCard:
     engines, uses_gpus = settings.offered_engines(extras), nvidia.CPU not in settings.gpus
     has_gpu, total = gpu_api() == "metal" or (uses_gpus and bool(nvidia.cuda_build())), total_bytes()
     devices: list[EngineDevice] = []
-    if LLAMA in engines:
+    for engine in offloading(engines):
         from meshinfer.cli.engine.install import installed_backend  # noqa: PLC0415 - slow, and rarely needed
 
-        devices = [cpu_device(LLAMA_ENGINE, total)]
+        devices.append(cpu_device(engine, total))
         # Assume a GPU, because a GPU build is installed only if it finds one.
         if uses_gpus and installed_backend() not in {None, "cpu"}:
-            devices.append(EngineDevice("GPU", "", "", total, shares_ram=True, engine=LLAMA_ENGINE))
+            devices.append(EngineDevice("GPU", "", "", total, shares_ram=True, engine=engine))
     # Our CPU kernels keep weights in their stored format, but need symbol interposition.
     main = main_device("", Arithmetic.of(not has_gpu, has_symbol_interposition()), platform.system())
     card = NodeCard(
@@ -96,6 +97,10 @@ def _with_vram(card: NodeCard, settings: Settings) -> NodeCard:
         card = replace(card, memory_total_bytes=total, memory_usable_bytes=usable, idle_ram_bytes=further.usable_bytes)
     else:
         cpu_pool, gpu_pool, further = MAIN_POOL, "GPU", MemoryPool("GPU", total, usable)
-    gpu = EngineDevice("GPU", "", "", total, shares_ram=False, pool=gpu_pool, engine=LLAMA_ENGINE)
-    devices = tuple(replace(each, pool=cpu_pool) if each.is_cpu else gpu for each in card.devices_of(LLAMA_ENGINE))
-    return replace(card.with_devices(LLAMA_ENGINE, devices), pools=(further,) if devices else ())
+    on_gpu = partial(replace, memory_bytes=total, shares_ram=False, pool=gpu_pool)
+    devices = [
+        replace(each, pool=cpu_pool) if each.is_cpu else on_gpu(each)
+        for engine in offloading(card.engines)
+        for each in card.devices_of(engine)
+    ]
+    return replace(card, devices=listed([card.main_device, *devices]), pools=(further,) if devices else ())

@@ -22,10 +22,12 @@ def print_field(url: str, api_key: str, model: str, field: str) -> None:
 def print_model(url: str, api_key: str, model: str) -> None:
     """Print a table of a model's architecture, size, capabilities and parameters."""
     from meshinfer.models.formats.extras import extra_title
+    from meshinfer.topology.engines import DEFAULT_ENGINE
 
     shown = post(url, api_key, "/api/show", {"model": model})
     details, info = shown["details"], shown["model_info"]
-    family, engines, extra = details["family"], info.get("meshinfer.engines", "mlx"), info.get("meshinfer.extra")
+    family, extra = details["family"], info.get("meshinfer.extra")
+    engines = info.get("meshinfer.engines", DEFAULT_ENGINE)
     if extra and extra != engines:
         engines += f" (needs {extra_title(extra)})"
     table = Table("", "")

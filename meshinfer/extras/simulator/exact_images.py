@@ -19,10 +19,11 @@ import numpy as np
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.interface import Features
 from meshinfer.planning.model_card import TensorBytes, VisionCard
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.wire.images import Image, ImageLayout, ImageRun, PromptImage, image_ids, place_image, run_parts
 from meshinfer.wire.requests import GenerateRequest
 
-SMALL_ENCODER = VisionCard("mlx", TensorBytes(2**19), 2**18, image_flops=10**6, image_tokens=40)
+SMALL_ENCODER = VisionCard(DEFAULT_ENGINE, TensorBytes(2**19), 2**18, image_flops=10**6, image_tokens=40)
 MOST_WIDTH = 2000
 BROKEN = b"broken"
 """An image with this content fails in the last slice of its encoding."""

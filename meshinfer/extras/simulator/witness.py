@@ -22,7 +22,6 @@ from meshinfer.extras.simulator.engine import FakeSpeed, Step
 from meshinfer.extras.simulator.guarantees import Reading, rest_violations, trace_violations
 from meshinfer.planning.costs.stage_speeds import layer_runs
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 
 REST_SECONDS = 5.0
 """Time after the last response and fault within which the nodes must return to their previous state."""
@@ -93,6 +92,7 @@ class StepWitness:
         while True:
             held: Counter[NodeId] = Counter()
             on_gpus: Counter[tuple[NodeId, str]] = Counter()
+            contexts: dict[NodeId, int] = {}
             fabric = self.cluster.fabric
             standbys = (runner for node in self.cluster.live() for runner in fabric.standbys_of(node.node_id))
             for runner in (*fabric.runners, *standbys):
@@ -100,6 +100,7 @@ class StepWitness:
                     seat = runner.seat.placement.seats[runner.seat.seat_index]
                     for run in layer_runs(seat.start, seat.end, seat.offload) if seat.offload.gpus else ():
                         size = sum(layer.weights.packed_bytes for layer in layers[run.start : run.end])
+                        contexts[runner.node_id] = runner.seat.placement.profile_of(seat).gpu_context_bytes
                         on_gpus[runner.node_id, run.device_id] += size if run.device_id != CPU_DEVICE else 0
                     weights = sum(layer.weights.packed_bytes for layer in layers[seat.start : seat.end])
                     if slots := seat.offload.expert_slots:
@@ -110,9 +111,7 @@ class StepWitness:
             self.over_budget |= {f"{node} held {size} bytes" for node, size in held.items() if size > NODE_BYTES}
             for (node_id, device_id), size in (+on_gpus).items():
                 node = self.cluster.node_of(node_id)
-                if node and size + profile_of(
-                    LLAMA_ENGINE
-                ).gpu_context_bytes > node.services.this_node.own_card().usable_bytes(device_id):
+                if node and size + contexts[node_id] > node.services.this_node.own_card().usable_bytes(device_id):
                     self.over_budget.add(f"{node_id} held {size} bytes on {device_id}")
             await trio.sleep(0.05)
 

@@ -28,6 +28,7 @@ The engine calls mlx-vlm's internal layers directly, so other versions are treat
 """
 VLM_REQUIREMENTS = ("transformers>=5.14",)
 """Packages that mlx-vlm's language models import beyond meshinfer's own requirements."""
+_PINNED = {LLAMA: (LLAMA_PACKAGE, LLAMA_VERSION), VLM: (VLM_PACKAGE, VLM_VERSION)}
 
 VLM_FAMILIES = {
     "deepseek_v4": "deepseek_v4",
@@ -65,8 +66,7 @@ def needed_extra(config: Mapping[str, Any]) -> str:
 
 def installed_extras() -> tuple[str, ...]:
     """The optional packages (extras) that are installed. Not cached, so a new installation is seen at once."""
-    pinned = {LLAMA: (LLAMA_PACKAGE, LLAMA_VERSION), VLM: (VLM_PACKAGE, VLM_VERSION)}
-    return tuple(extra for extra, (package, version) in pinned.items() if _version(package) == version)
+    return tuple(extra for extra, (package, version) in _PINNED.items() if _version(package) == version)
 
 
 def _version(package: str) -> str:
@@ -132,9 +132,12 @@ def _setting(config: Mapping[str, Any], name: str) -> Any:
     return config.get(name) or (text.get(name) if isinstance(text, Mapping) else None)
 
 
-def installed_llama_build() -> str:
-    """Identify the installed llama.cpp build by its file list with digests; "" if there is none. This call blocks."""
+def installed_build(extra: str) -> str:
+    """Identify an extra's installed build by its file list with digests; "" if there is none. This call blocks."""
+    if extra not in _PINNED:
+        return ""
+    package, _ = _PINNED[extra]
     try:
-        return metadata.distribution(LLAMA_PACKAGE).read_text("RECORD") or LLAMA_PACKAGE
+        return metadata.distribution(package).read_text("RECORD") or package
     except metadata.PackageNotFoundError, OSError:
         return ""

@@ -19,6 +19,7 @@ from meshinfer.models.formats.gguf_architectures import PRE_TOKENIZER, assumed_p
 from meshinfer.system.hardware.gpu_drivers import reserved_bytes
 from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
 from meshinfer.topology.devices import CPU_DEVICE
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.topology.placement import Offload
 from meshinfer.wire.found_devices import FoundDevice
 
@@ -86,6 +87,7 @@ def find_devices() -> tuple[FoundDevice, ...]:
                     is_integrated=its.type == _INTEGRATED_GPU or backend == "MTL",
                     bus_id=_text(its.bus_id)[:32],
                     reserved_bytes=reserved_bytes(_text(its.bus_id)) if its.type == _INTEGRATED_GPU else 0,
+                    engine=LLAMA_ENGINE,
                 )
             )
     return tuple(found)
