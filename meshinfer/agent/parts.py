@@ -25,9 +25,10 @@ from meshinfer.base.errors import FileInUse
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.failover.spare_layers import SpareLayers
-from meshinfer.machine.facts import MachineFacts, measure_with, mlx_channels, settings_on
+from meshinfer.machine.facts import MachineFacts, measure_with, settings_on
 from meshinfer.machine.gpu_nodes import FurtherNode, GpuShare, take_device, warn_of_unused
 from meshinfer.machine.hardware import HardwarePorts, NodeHardware
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.mesh.address_book import FILE_NAME as ADDRESS_BOOK
 from meshinfer.mesh.address_book import AddressBook
 from meshinfer.mesh.links.wifi_check import WifiCheck
@@ -58,6 +59,7 @@ from meshinfer.system.hardware.dark_wake import DarkWakes
 from meshinfer.system.hardware.power import battery
 from meshinfer.system.host import host_name
 from meshinfer.text.text_process import TextProcesses, vocabulary_difference
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.placement import ChannelKind
 from meshinfer.transport.certificates import make_certificate
 from meshinfer.transport.keyring import Keyring
@@ -87,7 +89,7 @@ class AgentSetup:
     on_any_device: Settings
     """The settings without device-specific defaults, for switching to another device if the chosen one fails."""
     machine: MachineFacts
-    mlx_channels: tuple[ChannelKind, ...]
+    engine_channels: tuple[ChannelKind, ...]
     membership: OwnMesh
     other_gpus: tuple[GpuShare, ...]
     further: FurtherNode | None
@@ -100,12 +102,13 @@ class AgentSetup:
         membership = await trio.to_thread.run_sync(_membership, settings)
         on_step("measuring this machine")
         on_any_device, machine, other_gpus = await take_device(settings, measure_with, warn_of_unused, further)
+        channels = INSTALLED[DEFAULT_ENGINE].channels
         return cls(
             name=settings.name or host_name(),
             settings=settings_on(machine, on_any_device),
             on_any_device=on_any_device,
             machine=machine,
-            mlx_channels=await trio.to_thread.run_sync(mlx_channels) if settings.trust_lan else (),
+            engine_channels=await trio.to_thread.run_sync(channels) if settings.trust_lan else (),
             membership=membership,
             other_gpus=tuple(other_gpus),
             further=further,
@@ -166,7 +169,7 @@ class AgentNetwork:
         card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
         main_node_id = setup.further.main_node_id if setup.further else ""
         self.own_card = OwnCard(
-            replace(card, main_node_id=main_node_id, engine_channels=setup.mlx_channels), settings.home
+            replace(card, main_node_id=main_node_id, engine_channels=setup.engine_channels), settings.home
         )
         probes, self.pieces = ProbeListener(settings.channel_host), PieceProcess(settings.channel_host)
         for listener in (probes, self.pieces):

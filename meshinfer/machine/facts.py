@@ -14,37 +14,36 @@ import platform
 import shutil
 import sys
 import time
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import trio
 
-import meshinfer
 from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.nurseries import alongside
 from meshinfer.base.units import MIB, format_bytes
 from meshinfer.config import CUDA_RUNNER_OVERHEAD_BYTES, RUNNER_OVERHEAD_BYTES, Settings
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.machine.usable_memory import children_bytes, offered_bytes
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import engine_command, run_engine
-from meshinfer.models.formats.extras import LLAMA, installed_extras
+from meshinfer.models.formats.extras import installed_extras
+from meshinfer.planning.devices.engines import extra_of
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.system.hardware.cpu import usable_cores
 from meshinfer.system.hardware.gpu_drivers import largest_gpu_bytes
 from meshinfer.system.hardware.memory import available_bytes, total_bytes, wired_limit_bytes
-from meshinfer.system.hardware.nvidia import mlx_library, own_gpu
+from meshinfer.system.hardware.nvidia import own_gpu
 from meshinfer.system.host import has_symbol_interposition, has_unified_memory, platform_name
-from meshinfer.system.native.c_runtime import has_mlx_ring, runtime_advice
+from meshinfer.system.native.c_runtime import runtime_advice
 from meshinfer.system.native.kernel_compiler import ARITHMETIC
-from meshinfer.system.network.rdma import has_rdma
 from meshinfer.system.processes import last_line
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.devices import EngineDevice, main_device
-from meshinfer.topology.placement import JACCL, RING, ChannelKind
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +53,7 @@ ENGINE_ANSWER_SECONDS = 600.0
 The import takes 2 s, or longer from a cold disk or on a busy machine. On Linux without a GPU, the first run also
 compiles the CPU kernels, which takes about a minute on two free cores.
 """
-KERNEL_SOURCES = Path(meshinfer.__file__).parent / "engine" / "mlx" / "cpu"
+KERNEL_SOURCES = INSTALLED[DEFAULT_ENGINE].kernel_sources
 _NOTICE_SECONDS = 5.0
 _KERNEL_RETRY_SECONDS = 600.0
 """How long a failed build of the CPU kernels stays cached.
@@ -141,7 +140,7 @@ async def measure_machine(
             format_bytes(limit),
             do if can_raise else "",
         )
-    uses_no_gpu = engine.computes_float32 and LLAMA not in installed_extras()
+    uses_no_gpu = engine.computes_float32 and extra_of(PROFILES) not in installed_extras()
     return MachineFacts(
         platform=platform_name(),
         accelerator=engine.accelerator,
@@ -219,14 +218,8 @@ async def engine_facts(home: Path) -> EngineFacts:
 
 def _key() -> str:
     """The cache key of MLX's report on this machine: a digest of the versions, settings and kernel sources."""
-    versions = [importlib.metadata.version(name) for name in ("meshinfer", "mlx", "mlx-lm")]
-    # Include MLX's backend in the cache key, because it is a separate package, such as mlx-cuda-13.
-    packages = Path(str(importlib.metadata.distribution("mlx").locate_file("")))
-    versions += sorted(path.name for path in packages.glob("mlx_*.dist-info"))
-    # Include the library's size: MLX's CPU and CUDA backends install the same file, and reinstalling either replaces
-    # it.
-    with suppress(OSError):
-        versions.append(str(mlx_library().stat().st_size))
+    engine = INSTALLED[DEFAULT_ENGINE]
+    versions = [*map(importlib.metadata.version, ("meshinfer", *engine.packages)), *engine.backend()]
     settings = [os.environ.get(name, "") for name in ENGINE_VARIABLES]
     settings.append(str(wired_limit_bytes() or ""))  # Metal's memory limit depends on the wired limit
     settings += installed_extras()  # the advice for a slow node depends on the installed extras
@@ -293,10 +286,3 @@ def _facts_from(answer: dict[str, Any]) -> EngineFacts:
         kernels=str(answer.get("kernels", "")),
         slow_because=str(answer.get("slow_because", "")),
     )
-
-
-def mlx_channels() -> tuple[ChannelKind, ...]:
-    """MLX's own channels that a tensor group can use here. RDMA needs Thunderbolt ports."""
-    if not has_mlx_ring():
-        return ()
-    return (RING, JACCL) if has_rdma() else (RING,)

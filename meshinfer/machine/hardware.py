@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib import metadata
 
 import trio
 
@@ -26,23 +25,21 @@ from meshinfer.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, de
 from meshinfer.machine.disk_probe import DiskProbe
 from meshinfer.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
 from meshinfer.machine.gpu_nodes import FurtherNode, mlx_device
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.machine.layer_checks import CheckPorts, LayerChecks
 from meshinfer.machine.node_probes import device_probe, node_probe
 from meshinfer.machine.usable_memory import UsableMemory
 from meshinfer.machine.verdicts import TriedDevice, Verdicts
 from meshinfer.models.engine_crashes import is_interruption
-from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.models.parts import PartStore
 from meshinfer.models.store import ModelStore
 from meshinfer.node.this_node import ThisNode
 from meshinfer.seats.device_faults import DeviceBlame, RunnerFault, uses_device
 from meshinfer.seats.service import SeatService
-from meshinfer.system.async_processes import run_job
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.hardware.gpu_drivers import driver_versions
-from meshinfer.system.native import llama_kernels
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU, EngineDevice
-from meshinfer.topology.engines import DEFAULT_ENGINE, LLAMA_ENGINE, profile_of
+from meshinfer.topology.engines import DEFAULT_ENGINE, profile_of
 from meshinfer.wire.runner_control import NAN_REASON
 
 log = logging.getLogger(__name__)
@@ -52,8 +49,6 @@ INTERRUPTION_SECONDS = 6 * 3600.0
 
 The period is long because every interruption forces the runner to reload its weights.
 """
-_KERNEL_BUILD_SECONDS = 900.0
-"""Time limit for building llama.cpp's CPU kernels. The CPU's speed probe waits for the build."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +145,7 @@ class NodeHardware:
     async def _measure(self, device: EngineDevice, build: str) -> None:
         ports, on_crash = self._ports, partial(self._give_up, device.device_id)
         if device.is_cpu:
-            await _build_llama_kernels()
+            await INSTALLED[device.engine].build_kernels()
         await device_probe(ports.this_node, ports.seats, ports.store, ports.parts, device, build, on_crash).run()
 
     def _on_fault(self, nursery: trio.Nursery, fault: RunnerFault) -> None:
@@ -232,18 +227,5 @@ class NodeHardware:
 
 def _versions(device: TriedDevice) -> tuple[str, str]:
     """Describe the engine's build and the drivers for a bug report. It blocks."""
-    if device.engine == LLAMA_ENGINE:
-        engine = f"llama-cpp-python {LLAMA_VERSION}, build {device.build[:8]}"
-    else:
-        engine = f"MLX {metadata.version('mlx')}, mlx-lm {metadata.version('mlx-lm')}"
+    engine = INSTALLED[device.engine].describe(device.build)
     return f"{engine}, on {device.backend}", " ".join(driver_versions().split())
-
-
-async def _build_llama_kernels() -> None:
-    """Build llama.cpp's CPU kernels if needed, as after an update. Models that load meanwhile run without them."""
-    if await trio.to_thread.run_sync(llama_kernels.is_build_due):
-        log.info("preparing the CPU kernels for llama.cpp")
-        with suppress(OSError):
-            await run_job(llama_kernels.build_command("--background"), _KERNEL_BUILD_SECONDS)
-        if problem := await trio.to_thread.run_sync(llama_kernels.problem):
-            log.info("%s", problem)

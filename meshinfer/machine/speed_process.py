@@ -14,6 +14,7 @@ import psutil
 
 from meshinfer.base.errors import DeadlineExceeded, EngineFault, MeshinferError
 from meshinfer.base.ids import digest_hex
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.models.engine_crashes import job_error
 from meshinfer.models.engine_jobs import run_engine
 from meshinfer.system.hardware.cpu import PREFILL_VARIABLE, processor_name, usable_cores
@@ -70,7 +71,7 @@ def machine_fingerprint(accelerator: str, kernels: str = "") -> str:
     sources.
     """
     versions = [f"engine {ENGINE_REVISION}"]
-    for name in ("mlx", "mlx-lm"):
+    for name in INSTALLED[DEFAULT_ENGINE].packages:
         try:
             versions.append(f"{name} {importlib.metadata.version(name)}")
         except importlib.metadata.PackageNotFoundError:

@@ -14,15 +14,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from importlib import metadata
 from pathlib import Path
 
 import msgspec
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.models.engine_crashes import is_interruption, is_start_crash
-from meshinfer.models.formats.extras import LLAMA_VERSION
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.system.hardware.gpu_drivers import driver_versions
 from meshinfer.topology.devices import CPU_DEVICE, DeviceUse
@@ -186,7 +185,7 @@ class Verdicts:
 
     @cached_property
     def _drivers(self) -> str:
-        return digest_hex(f"{self._read_drivers()} {metadata.version('mlx')} {LLAMA_VERSION}".encode())
+        return digest_hex(" ".join([self._read_drivers(), *(each.version() for each in INSTALLED.values())]).encode())
 
     def _path(self, device: TriedDevice, model_digest: str = "") -> Path:
         key = f"{device.engine} {device.device_id} {device.name}"

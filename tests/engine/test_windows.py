@@ -21,7 +21,7 @@ from meshinfer.engine.mlx.loading import headers
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.loading.tensor_uses import recorded_tensors
 from meshinfer.engine.mlx.machine.platform import prepare_process
-from meshinfer.machine.facts import mlx_channels
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.installer import free_libraries
 from meshinfer.system.native import llama_binding
@@ -55,7 +55,7 @@ def test_a_file_that_mlx_cannot_open_is_an_error(tmp_path: Path) -> None:
 
 
 def test_the_card_offers_the_ring_only_if_mlx_has_it() -> None:
-    assert (RING in mlx_channels()) == mx.distributed.is_available("ring")
+    assert (RING in INSTALLED["mlx"].channels()) == mx.distributed.is_available("ring")
 
 
 @pytest.mark.windows

@@ -14,10 +14,10 @@ from trio.testing import MockClock
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import GIB, MIB
 from meshinfer.machine import node_probes, speed_probe
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.machine.node_probes import device_probe, node_probe
 from meshinfer.machine.speed_book import FAILED_AGAIN_SECONDS
 from meshinfer.machine.speed_probe import GAVE_WAY_SECONDS, QUIET_SECONDS
-from meshinfer.system.native import llama_kernels
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import DeviceLayers, Offload, Seat
 from meshinfer.wire.speed_probe import LayerShape
@@ -75,7 +75,7 @@ class Pc(Node):
 def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pc:
     found = Pc(tmp_path)
     monkeypatch.setattr(node_probes, "machine_fingerprint", lambda _device, kernels: kernels)
-    monkeypatch.setattr(llama_kernels, "tried_library", lambda: found.kernels)
+    monkeypatch.setitem(INSTALLED, "llama", replace(INSTALLED["llama"], built_kernels=lambda: found.kernels))
     monkeypatch.setattr(node_probes, "ask_process", found.ask)
     monkeypatch.setattr(node_probes, "available_bytes", lambda: found.available_bytes)
     return found

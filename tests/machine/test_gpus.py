@@ -17,7 +17,7 @@ from meshinfer.base.units import GIB, MIB
 from meshinfer.cli.configuration.settings import with_values
 from meshinfer.cli.doctor.machine import devices
 from meshinfer.config import Settings
-from meshinfer.machine import facts
+from meshinfer.machine import facts, installed_engines
 from meshinfer.machine.facts import EngineFacts, engine_facts
 from meshinfer.machine.gpu_nodes import FurtherNode, GpuShare, further_settings, gpu_shares, take_device
 from meshinfer.system.hardware import nvidia
@@ -144,7 +144,7 @@ async def test_the_stored_answer_holds_only_for_the_library_in_place(
     async def ask_engine() -> EngineFacts:
         return EngineFacts(library.read_text(), True, None)
 
-    monkeypatch.setattr(facts, "mlx_library", lambda: library)
+    monkeypatch.setattr(installed_engines, "mlx_library", lambda: library)
     monkeypatch.setattr(facts, "_ask_engine", ask_engine)
     for build in ("CPU", "CUDA"):
         library.write_text(build)

@@ -8,7 +8,7 @@ import sys
 import ifaddr
 import pytest
 
-from meshinfer.machine.facts import mlx_channels
+from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.system.network.rdma import Port, rdma_devices, rdma_ports
 from meshinfer.topology.placement import JACCL, RING
 
@@ -35,7 +35,7 @@ def test_each_rank_uses_the_port_of_the_cable_to_each_other(monkeypatch: pytest.
     ports: list[list[Port]] = []
     for en2, en3 in (("1", "5"), ("9", "2"), ("6", "10")):  # the subnets that mlx.distributed_config assigns
         be_a_mac(monkeypatch, en2=f"192.168.0.{en2}/30", en3=f"192.168.0.{en3}/30")
-        assert mlx_channels() == (RING, JACCL)
+        assert INSTALLED["mlx"].channels() == (RING, JACCL)
         ports.append(rdma_ports())
     assert rdma_devices(ports) == [
         [None, "rdma_en2", "rdma_en3"],
@@ -46,7 +46,7 @@ def test_each_rank_uses_the_port_of_the_cable_to_each_other(monkeypatch: pytest.
 
 def test_a_mac_whose_ports_are_in_the_thunderbolt_bridge_offers_no_rdma(monkeypatch: pytest.MonkeyPatch) -> None:
     be_a_mac(monkeypatch, bridge0="169.254.3.4/16")
-    assert mlx_channels() == (RING,)
+    assert INSTALLED["mlx"].channels() == (RING,)
 
 
 @pytest.mark.parametrize(
