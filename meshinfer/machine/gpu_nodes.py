@@ -124,14 +124,14 @@ async def take_device[Facts](
             facts = await ask_engine(own)
         # Record GPU failures only once some device works. If none does, the installation is at fault.
         for gpu, why in failures.items():
-            report_failure(trials.record(mlx_device(gpu), why))
+            report_failure(trials.record(main_gpu_key(gpu), why))
         return facts
 
     def report_failure(failed: TrialVerdict) -> None:
         on_unused(nvidia.UnusedGpu(failed.warning.what, failed.warning.do))
 
     def has_failed(gpu: nvidia.Gpu | None) -> bool:
-        if failed := trials.failure(mlx_device(gpu)):
+        if failed := trials.failure(main_gpu_key(gpu)):
             # Lift a temporary ban: an agent that starts without its GPU cannot switch to it later.
             if failed.expires_at:
                 with suppress(OSError):
@@ -146,7 +146,7 @@ async def take_device[Facts](
         try:
             return settings, await ask_on(further.gpu.uuid, settings), []
         except EngineFault as error:
-            raise trials.record(mlx_device(further.gpu), error.what).warning from error
+            raise trials.record(main_gpu_key(further.gpu), error.what).warning from error
     choice = await trio.to_thread.run_sync(nvidia.choose_gpus, settings.gpus)
     for unused in choice.unused:
         on_unused(unused)
@@ -173,7 +173,7 @@ async def take_device[Facts](
     return settings, await ask_on(nvidia.CPU, settings), []
 
 
-def mlx_device(gpu: nvidia.Gpu | None) -> TriedDevice:
+def main_gpu_key(gpu: nvidia.Gpu | None) -> TriedDevice:
     """Return the key of MLX's stored self-test result for an NVIDIA GPU, or for a Mac's GPU if `gpu` is None."""
     if gpu is None:
         return TriedDevice(DEFAULT_ENGINE, "Metal", "this Mac's GPU", "Metal")
@@ -216,7 +216,7 @@ async def keep_running(settings: Settings, further: FurtherNode, join_code: str 
     environment = {**os.environ, JOIN_CODE_VARIABLE: join_code or ""}
     backoff = Backoff(*RESTART_SECONDS)
     pauses = backoff.delays()
-    failure = partial(Verdicts(further.main_home).failure, mlx_device(further.gpu))
+    failure = partial(Verdicts(further.main_home).failure, main_gpu_key(further.gpu))
     while not leaving.is_set():
         began = trio.current_time()
         try:

@@ -24,7 +24,7 @@ from meshinfer.machine.device_choice import DeviceRules
 from meshinfer.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, device_rules
 from meshinfer.machine.disk_probe import DiskProbe
 from meshinfer.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
-from meshinfer.machine.gpu_nodes import FurtherNode, mlx_device
+from meshinfer.machine.gpu_nodes import FurtherNode, main_gpu_key
 from meshinfer.machine.installed_engines import INSTALLED
 from meshinfer.machine.layer_checks import CheckPorts, LayerChecks
 from meshinfer.machine.node_probes import device_probe, node_probe
@@ -135,7 +135,7 @@ class NodeHardware:
         main = self._ports.this_node.own_card().main_device
         if main.device_id != device_id:
             return None
-        return TriedDevice(engine, CPU_DEVICE, main.name, CPU_DEVICE) if main.is_cpu else mlx_device(self._gpu)
+        return TriedDevice(engine, CPU_DEVICE, main.name, CPU_DEVICE) if main.is_cpu else main_gpu_key(self._gpu)
 
     def _rules(self) -> DeviceRules:
         # Use only this node's GPU: the machine's other GPUs keep their own nodes when MLX falls back to the CPU.
@@ -182,14 +182,14 @@ class NodeHardware:
         if device_id != MAIN_GPU:
             self.devices.give_up(device_id, why)
         else:
-            verdict = self._verdicts.ban(mlx_device(self._gpu), why)
+            verdict = self._verdicts.ban(main_gpu_key(self._gpu), why)
             log.warning("%s", verdict.warning)
             if self._further:
                 self._ports.this_node.start_draining()
                 self._ports.leave()
             else:
                 self._failed_gpu = verdict.device
-                self._move_mlx(nvidia.CPU, assumed_cpu(self._machine, self._settings))
+                self._change_main_device(nvidia.CPU, assumed_cpu(self._machine, self._settings))
         self._runners.fail_seats(partial(uses_device, device_id), why)
 
     async def _prepare_cpu(self) -> None:
@@ -204,10 +204,10 @@ class NodeHardware:
         while await trio.to_thread.run_sync(self._verdicts.failure, gpu):
             await sleep_to_tick(LOOK_SECONDS)
         self._failed_gpu = None
-        self._move_mlx(self._first_device, self._first_machine)
+        self._change_main_device(self._first_device, self._first_machine)
         self._runners.fail_seats(partial(uses_device, MAIN_GPU), "its node returns to its GPU")
 
-    def _move_mlx(self, device: str, machine: MachineFacts) -> None:
+    def _change_main_device(self, device: str, machine: MachineFacts) -> None:
         os.environ[nvidia.DEVICE_VARIABLE] = device
         self._on_this_device.cancel()
         self._runners.hold_starts()

@@ -88,7 +88,7 @@ async def test_mlx_tries_a_faulty_gpu_only_once(
     ],
 )
 def test_an_interruption_by_macos_bans_no_gpu(tmp_path: Path, reason: str, is_banned: bool):
-    text, gpu = f"[METAL] Command buffer execution failed: {reason}", gpu_nodes.mlx_device(None)
+    text, gpu = f"[METAL] Command buffer execution failed: {reason}", gpu_nodes.main_gpu_key(None)
     for error in (
         unexpected_error(RuntimeError(text)),
         crash_error(-6, [f"libc++abi: terminating due to uncaught exception of type std::runtime_error: {text}"]),
@@ -130,7 +130,7 @@ async def test_a_trial_outlasts_crashes_at_the_start_of_cuda(tmp_path: Path, mon
 
 
 def test_a_trial_that_crashed_at_the_start_of_cuda_expires(tmp_path: Path):
-    now, gpu = 0.0, gpu_nodes.mlx_device(None)
+    now, gpu = 0.0, gpu_nodes.main_gpu_key(None)
     trials = Verdicts(tmp_path, clock=lambda: now)
     trials.record(gpu, CUDA_START[0])
     assert trials.failure(gpu)
@@ -151,7 +151,7 @@ async def test_the_node_of_a_further_gpu_returns_after_its_ban(
     async def run(*_: object) -> int:
         await trio.lowlevel.checkpoint()
         if not starts:
-            trials.ban(gpu_nodes.mlx_device(gpu), "it aborted")
+            trials.ban(gpu_nodes.main_gpu_key(gpu), "it aborted")
         starts.append(trio.current_time())
         return 0
 
@@ -163,7 +163,7 @@ async def test_the_node_of_a_further_gpu_returns_after_its_ban(
 
 
 def test_only_a_failed_trial_bans_permanently(tmp_path: Path):
-    now, gpu = 0.0, gpu_nodes.mlx_device(None)
+    now, gpu = 0.0, gpu_nodes.main_gpu_key(None)
     trials = Verdicts(tmp_path, clock=lambda: now)
     for seconds in (*BAN_SECONDS, BAN_SECONDS[-1]):
         trials.ban(gpu, "it aborted")

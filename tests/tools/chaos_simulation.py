@@ -146,7 +146,7 @@ def play(
             clocks=clocks,
             model=model,
             others=others,
-            mlx_channels=channels,
+            engine_channels=channels,
             settings={"node_wait_seconds": 10.0} if scenario.ends == "error" else {},  # no node returns
             equip=with_mixed_engines if form.mixes_engines else equip,
         )

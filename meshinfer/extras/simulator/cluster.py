@@ -128,7 +128,7 @@ class Cluster:
         truth: Truth | None = None,
         clocks: Mapping[str, NodeClocks] | None = None,
         settings: Mapping[str, Any] | None = None,
-        mlx_channels: tuple[ChannelKind, ...] = (),
+        engine_channels: tuple[ChannelKind, ...] = (),
         equip: Callable[[NodeCard], NodeCard] = lambda card: card,
         join_code: str = "",
     ) -> None:
@@ -138,7 +138,7 @@ class Cluster:
         stored on every node; by default one with 8 layers of 8 MiB. others: further models that are stored on every
         node. speed: the simulated speed of the runners. truth: the true properties of links. Without it, links are not
         probed. clocks: faulty clocks for some nodes, by node name (`extras.simulator.clocks`). settings: the settings of all
-        agents, where they differ from the defaults. mlx_channels: the kinds of MLX channel that all nodes allow. equip:
+        agents, where they differ from the defaults. engine_channels: those that all nodes allow. equip:
         changes the initial card of each node, to give it other engines, devices or memory. join_code: the join code for
         new nodes. Without it, nodes have no keys and cannot be removed.
         """
@@ -158,7 +158,7 @@ class Cluster:
         self._settings = dict(settings or {})
         self._cache_switches: dict[Path, bool] = {}
         """The saved `disk_cache` setting of each home, in place of its settings file."""
-        self._mlx_channels = mlx_channels
+        self._engine_channels = engine_channels
         self._equip = equip
         self._memory_bytes = memory_bytes
         self._overhead_bytes = overhead_bytes
@@ -206,7 +206,7 @@ class Cluster:
             speculates=self._settings.get("speculative_decoding", True),
             fails_over_to_disk=self._settings.get("failover_to_disk", True),
             helps=() if self._settings.get("shared_prefill", True) else None,
-            engine_channels=self._mlx_channels,
+            engine_channels=self._engine_channels,
             models=tuple(HeldModel(model.model_id, model.digest, 1) for model in self.models.values()),
         )
         own_card = OwnCard(self._equip(card), home)
