@@ -80,7 +80,8 @@ class LlamaEngine(Engine):
     ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
         from meshinfer.engine.llama.machine.speed import measure
 
-        return measure(kinds, seconds, memory_bytes, device_id or CPU_DEVICE)
+        del memory_bytes  # MLX's allocation test covers the RAM, and a GPU reports its own memory
+        return measure(kinds, seconds, device_id or CPU_DEVICE), None
 
     def tune_cpu(self, unless_disturbed: Callable[[Callable[[], Any]], Any]) -> None:
         from meshinfer.engine.llama.machine import tuning

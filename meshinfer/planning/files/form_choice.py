@@ -58,8 +58,6 @@ class FormChoice:
     """Nodes on which the installation of llama.cpp would make the model clearly faster, or make it fit."""
     fits: bool = True
     """Whether the model fits into the mesh's memory with the chosen files."""
-    other_fits: bool = True
-    """Whether the model can also run in another format or quantisation, in which case `fallback` is set."""
     fallback: ModelForm | None = None
     """The files to download if Hugging Face refuses the chosen ones. They need no further consent from the user."""
     best: Candidate | None = field(default=None, compare=False)
@@ -97,10 +95,10 @@ def best_form(
             fallback = _fallback(best, rivals)
             needs_llama = best.installers if extra_of(best.form.engines) else ()
             why = _why(mesh, best, rivals, at_hand)
-            return FormChoice(best.form, why, needs_llama, best.fits_memory, bool(fallback), fallback, best, unasked)
+            return FormChoice(best.form, why, needs_llama, best.fits_memory, fallback, best, unasked)
     # No format fits, but more nodes may join later. Return the one that would be fastest on the present nodes.
     form = min(candidates(CONTEXT_STEP), key=lambda it: (it.installs, it.device_seconds)).form
-    return FormChoice(form, "no form fits", fits=False, other_fits=False)
+    return FormChoice(form, "no form fits", fits=False)
 
 
 def can_fit(topology: Topology, form: ModelForm, engine: str = "", tokens: int = LEAST_CONTEXTS[0]) -> bool:

@@ -29,12 +29,9 @@ The weights grow by `_CONVERTED_SHARE` when MLX converts them without the CPU ke
 """
 
 
-def form_for(engine: str | None, experts_on_disk: bool = False) -> str:
-    """The file format, `mlx` or `gguf`, that suits the user's choice of engine. Empty if either does.
-
-    Pass `experts_on_disk` only if MLX cannot read this model's experts from disk (`ChosenForm.suits_disk`).
-    """
-    return profile_of(engine or "").form or (GGUF_FORM if experts_on_disk else "")
+def form_for(engine: str | None) -> str:
+    """The file format, `mlx` or `gguf`, that suits the user's choice of engine. Empty if either does."""
+    return profile_of(engine or "").form
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,7 @@ def test_each_kind_gets_its_rates_and_recurrences(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("MESHINFER_THREADS", "1")
     monkeypatch.setattr(speed_schedule, "WORKING_SET_BYTES", 2**20)
     odd = LayerShape(576, 200, 9, 3, 256)
-    (first, second), _ = speed.measure([("iq2_xxs", SMALL.with_recurrences(["conv"])), ("q4_k", odd)], 0.0)
+    first, second = speed.measure([("iq2_xxs", SMALL.with_recurrences(["conv"])), ("q4_k", odd)], 0.0)
     assert (first.kind, second.kind) == ("iq2_xxs", "q4_k")
     assert [len(each.speed.recurrences) for each in (first, second)] == [1, 0]
     assert first.speed.cache_bytes_per_second > 0, "the long context was not there"

@@ -154,7 +154,7 @@ def test_the_default_is_nearly_as_fast_as_the_best_of_an_exhaustive_search(seed:
 
 def test_a_mac_is_asked_to_install_llama_cpp_if_only_that_makes_the_model_fit() -> None:
     chosen = choice("qwen3-coder-next", LARGE_MAC, CUDA_PC)
-    assert (chosen.form.name, chosen.needs_llama, chosen.fits, chosen.other_fits) == ("gguf", ("macbook",), True, False)
+    assert (chosen.form.name, chosen.needs_llama, chosen.fits, chosen.fallback) == ("gguf", ("macbook",), True, None)
 
 
 def test_the_ram_beside_a_gpu_counts_before_llama_cpp_is_installed() -> None:

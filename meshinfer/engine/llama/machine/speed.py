@@ -57,25 +57,20 @@ _BLOCK = 256
 
 
 def measure(
-    kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int = 0, device_id: str = CPU_DEVICE
-) -> tuple[tuple[MeasuredKind, ...], None]:
+    kinds: Sequence[tuple[str, LayerShape]], seconds: float, device_id: str = CPU_DEVICE
+) -> tuple[MeasuredKind, ...]:
     """Measure each kind of weights on a device, in about `seconds` in all. Each test runs at least once.
-
-    `memory_bytes` is ignored: MLX's allocation test already covers the RAM, and a GPU reports its own memory.
 
     Raises:
         BadInput: unknown kind.
     """
-    del memory_bytes
     if unknown := [kind for kind, _ in kinds if kind not in GGUF_KINDS]:
         raise BadInput(f"{unknown[0][:32]!r} is no kind of GGUF weights", expected="q4_k, iq2_xxs, float16, …")
     if not kinds:
-        return (), None
+        return ()
     probe, end = _Probe(device_id), time.monotonic() + seconds
     common = probe.common(probe.fitted(kinds[0][1]), 0.3 * seconds)
-    return measure_formats(
-        kinds, partial(_Format, probe, common), max(0.0, end - time.monotonic()), time.monotonic
-    ), None
+    return measure_formats(kinds, partial(_Format, probe, common), max(0.0, end - time.monotonic()), time.monotonic)
 
 
 @dataclass(frozen=True, slots=True)
