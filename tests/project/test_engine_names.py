@@ -1,24 +1,50 @@
-"""Planning, placement and failover know engines only by their profiles (`meshinfer.topology.engines`)."""
+"""Outside `engine/`, code knows engines by their profiles (`meshinfer.topology.engines`), and not by their names."""
 
 from __future__ import annotations
 
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
-
-import pytest
 
 import meshinfer
 from meshinfer.topology.engines import PROFILES
 
 PACKAGE = Path(meshinfer.__file__).parent
-ALLOWED = {
-    "MLX_FORM": "a file format",
-    "needs_llama": "a field of the HTTP API",
-    "mllama": "a model type",
-    "planning/files/model_form.py: mlx": "that file format",
+PLACES = {
+    "the engines, and their profiles": ("engine/", "topology/engines.py"),
+    "settings": ("config.py", "cli/options.py", "api/admin/models.py", "api/admin/place_options.py"),
+    "installation": (
+        "cli/engine/",
+        "cli/installed_wheels.py",
+        "cli/replaced_environment.py",
+        "cli/updating.py",
+        "extras/kits/",
+        "machine/installed_engines.py",
+        "system/",
+    ),
+    "texts for users": ("cli/doctor/", "cli/commands/version.py", "models/forms.py"),
+    "readers of stored data": (
+        "models/catalogue.py",
+        "models/formats/",
+        "models/manifest.py",
+        "models/renewal.py",
+        "models/sources/",
+        "text/",
+        "topology/stored_cards.py",
+    ),
 }
+"""The files and folders that may name an engine, by their kind."""
+WORDS = {
+    "settings": r"llama_kernels|MESHINFER_LLAMA_KERNELS|MlxRing|MlxJaccl",
+    "installation: the optional package, and who lacks it": r"LLAMA|_?NEEDS_LLAMA|needs_llama|offers_llama",
+    "readers of stored data: the format of a model's files": r"MLX_FORM|name_for_mlx",
+    "no engine": r"\.?emlx|mllama|LlamaShape|llama_layout|_LLAMA_CPP_ORDER",
+}
+"""The words that are allowed in every file, by their kind."""
+NAMESAKES = {("planning/files/model_form.py", "mlx"), ("models/random_model.py", "llama")}
+"""A file format and a model type."""
 
 
 def words(tree: ast.AST) -> Iterator[str]:
@@ -29,12 +55,24 @@ def words(tree: ast.AST) -> Iterator[str]:
                 yield value
 
 
-@pytest.mark.parametrize("package", ["planning", "placement", "failover"])
-def test_no_code_names_an_engine(package: str) -> None:
-    found = {
-        f"{path.relative_to(PACKAGE).as_posix()}: {word}"
-        for path in (PACKAGE / package).rglob("*.py")
+@cache
+def engine_names() -> set[tuple[str, str]]:
+    """Each file with each of its words that contains an engine's name."""
+    return {
+        (path.relative_to(PACKAGE).as_posix(), word)
+        for path in PACKAGE.rglob("*.py")
+        if "_vendor" not in path.parts
         for word in words(ast.parse(path.read_text(encoding="utf-8")))
-        if any(name in word.lower() for name in PROFILES) and word not in ALLOWED
+        if any(name in word.lower().replace("ollama", "") for name in PROFILES)
     }
-    assert not found - ALLOWED.keys()
+
+
+def test_no_other_code_names_an_engine() -> None:
+    places, allowed = sum(PLACES.values(), ()), re.compile("|".join(WORDS.values()))
+    found = engine_names() - NAMESAKES
+    assert sorted(it for it in found if not (it[0].startswith(places) or allowed.fullmatch(it[1]))) == []
+
+
+def test_each_allowed_place_still_names_an_engine() -> None:
+    files = {file for file, _ in engine_names()}
+    assert [it for each in PLACES.values() for it in each if not any(file.startswith(it) for file in files)] == []

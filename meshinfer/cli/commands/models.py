@@ -348,9 +348,10 @@ def _note_other_form(model_id: ModelId, home: Path, api_key: str) -> None:
     """Notify the user if the alias of a pulled GGUF model still resolves to its MLX format."""
     from meshinfer.cli.model_files.forms import chosen_forms
     from meshinfer.models.catalogue import alias_of
+    from meshinfer.planning.files.model_form import MLX_FORM
 
     chosen = chosen_forms(api_of(home), api_key, home, alias).get(alias) if (alias := alias_of(model_id)) else None
-    if chosen and not chosen.note and chosen.form == "mlx" and chosen.model_id != model_id:
+    if chosen and not chosen.note and chosen.form == MLX_FORM and chosen.model_id != model_id:
         err.print(
             f"Use it as `{alias}:gguf`. `{alias}` means the MLX form until `meshinfer models rm {alias}:mlx` has deleted "
             "that on all nodes.",
