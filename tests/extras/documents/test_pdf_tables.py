@@ -86,8 +86,106 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         + cells([("Item", "State"), ("Kettle", "Sold"), ("Red", ""), ("Mixer", "Broken")], ys=(700, 678, 658, 634)),
         (("Item", "State"), ("Kettle Red", "Sold"), ("Mixer", "Broken")),
     ),
+    "rules that are images": (
+        cells(DONORS, (50, 149)) + "q .4 0 0 100 148 615 cm BI /W 1 /H 1 /BPC 8 /CS /G ID A EI Q ",
+        DONORS,
+    ),
+    "a heading below the last rule": (
+        cells(SHOPS) + levels(45, 300, 715, 695, 635) + cells([("4.3", "Samples")], (10, 50), [612]),
+        SHOPS,
+    ),
+    "text beside the rules": (
+        cells([(*row, "and so the text goes on") for row in SHOPS], (50, 150, 250, 320))
+        + levels(45, 300, 715, 695, 635),
+        SHOPS,
+    ),
+    "centred names of groups": (
+        cells(YEARS) + at(198, 720, "May") + at(397, 720, "June") + levels(45, 480, 735, 695, 655),
+        NESTED,
+    ),
+    "labels centred beside their rows": (
+        cells([("Town", "Shop", "Rent"), *(("", *row[:2]) for row in (*SHOPS[1:], *STOCK[1:3]))])
+        + cells([["Bonn"], ["Kiel"]], ys=(660, 610))
+        + levels(45, 300, 715, 695, 635, 595),
+        (("Town", "Shop", "Rent"), *(("Bonn", *row[:2]) for row in SHOPS[1:]), *(("Kiel", *row) for row in STOCK[1:3])),
+    ),
+    "drawn rows that share a label": (
+        cells(
+            [
+                ("Town", "Shop", "Rent"),
+                *(("", *row[:2]) for row in SHOPS[1:3]),
+                ("Kiel", "East", "6"),
+                ("Ulm", "West", "7"),
+            ]
+        )
+        + at(50, 670, "Bonn")
+        + levels(45, 345, 715, 695, 655, 635, 615)
+        + uprights(615, 715, 45, 145, 245, 345),
+        (
+            ("Town", "Shop", "Rent"),
+            ("Bonn", "North", "900"),
+            ("Bonn", "South", "800"),
+            ("Kiel", "East", "6"),
+            ("Ulm", "West", "7"),
+        ),
+    ),
+    "lines of a description": (
+        cells(
+            [("No", "Item", "Sum"), ("1", "Kettle", "30"), ("", "Red"), ("", "Steel"), ("2", "Mixer", "80")],
+            ys=(700, 680, 666, 652, 632),
+        ),
+        (("No", "Item", "Sum"), ("1", "Kettle Red Steel", "30"), ("2", "Mixer", "80")),
+    ),
+    "header of two lines above a rule": (
+        cells([("Shop", "Net", "Fixed"), ("Name", "Sales", "Costs"), *SHOPS[1:]], ys=(714, 700, 680, 660, 640))
+        + levels(45, 300, 695),
+        (("Shop Name", "Net Sales", "Fixed Costs"), *SHOPS[1:]),
+    ),
+    "rows in lower case": (
+        cells([[each.lower() for each in row] for row in DONORS], (50, 200))
+        + levels(45, 345, 695)
+        + uprights(615, 715, 195),
+        [tuple(map(str.lower, row)) for row in DONORS],
+    ),
+    "a frame just below another": (
+        cells(SHOPS)
+        + levels(45, 345, *range(635, 716, 20))
+        + uprights(635, 715, 45, 145, 245, 345)
+        + cells(STAFF[:2], (150, 250), (615, 595))
+        + levels(145, 345, 630, 610, 590)
+        + uprights(590, 630, 145, 245, 345),
+        (*SHOPS, *STAFF[:2]),
+    ),
+    "currency signs apart from their amounts": (
+        cells(STAFF) + at(120, 680, "$"),
+        (STAFF[0], ("Anna", "$12"), *STAFF[2:]),
+    ),
 }
 UNCLEAR = {
+    "two wrapped names": cells(
+        [DONORS[0], ("Deutsche", "New"), ("Bahn", "York"), *DONORS[3:]], ys=(700, 680, 666, 646, 626)
+    ),
+    "an amount beside two rows": cells([SHOPS[0], SHOPS[1], ("A", "Mill"), ("B", "Quay"), *SHOPS[2:]])
+    + at(250, 650, "99"),
+    "a label beside two rows of words": cells(
+        [
+            ("Town", "Shop", "Owner"),
+            ("Kiel", "East", "Al"),
+            ("", "North", "Bo"),
+            ("Bonn",),
+            ("", "South", "Cy"),
+            ("Ulm", "West", "Di"),
+        ],
+        ys=(700, 686, 672, 665, 658, 644),
+    ),
+    "a label in the middle of its rows": cells([("Town", "Shop", "Rent"), *(("", *row[:2]) for row in SHOPS[1:])])
+    + at(50, 660, "Bonn"),
+    "a second header between rules": cells([*DONORS, ("Firm", "Town"), *DONORS[1:]], (50, 200))
+    + levels(45, 300, 715, 695, 615, 595, 515),
+    "hidden text": cells(STAFF)
+    + "BT /F 1 Tf 147 680 Td (14) Tj ET "
+    + levels(45, 245, *range(635, 716, 20))
+    + uprights(635, 715, 45, 145, 245),
     "side by side": cells(BOTH),
     "groups without rules": GROUPS,
     "clipped cell": cells(DONORS, (50, 120)) + levels(45, 245, *range(615, 716, 20)) + uprights(615, 715, 45, 118, 245),

@@ -52,6 +52,7 @@ def looks_misread(rows: _Rows) -> bool:
     return (
         (len(header) > 2 and (not all(names) or len(set(names)) < len(names)))  # a nested or shifted header
         or (bool(second) and all(re.search(r"[^\W\d]{3}|%\)|^%$", cell) for cell in second))  # a second header
+        or (not body[0][0] and any(map(is_value, body[0])) and bool(columns[0]))  # a label in the middle of its rows
         or (half > 1 and are_numbers == [False, *[True] * (half - 1)] * 2)  # two tables side by side
         or any(_is_rest_of(*pair, are_numbers) for pair in pairwise(rows))
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, pairwise
 from typing import NamedTuple
 
@@ -10,7 +10,7 @@ from meshinfer.extras.documents.pdf.doubts import has_values, is_value
 from meshinfer.extras.documents.pdf.frames import Stretch
 from meshinfer.extras.documents.pdf.words import Row, pitch_ems, right_edge
 
-_HEADER_LINES = 8
+HEADER_LINES = 8
 
 
 class Extent(NamedTuple):
@@ -22,7 +22,7 @@ class Extent(NamedTuple):
 
 
 def extents_of(
-    ranges: Iterator[tuple[int, int]], rows: Sequence[list[Row]], levels: Sequence[Stretch], text: Callable[[Row], str]
+    ranges: Iterable[tuple[int, int]], rows: Sequence[list[Row]], levels: Sequence[Stretch], text: Callable[[Row], str]
 ) -> list[Extent]:
     """Fit the `ranges` of rows with several cells to the rules."""
 
@@ -45,7 +45,7 @@ def extents_of(
             (top, body)
             for top, body in pairwise(cuts)
             if start <= body < end
-            and body - top <= _HEADER_LINES
+            and body - top <= HEADER_LINES
             and any(len(row) > 1 for row in rows[top:body])
             and values_in(top, body) <= (len(rows[top - 1]) < 2 or top == 0)
             and not values_in(start, top)
@@ -53,6 +53,9 @@ def extents_of(
             and not any(each.end > top and each.start < top - 1 for each in found[-3:])
         )
         otherwise = (above, first) if is_data and above < first else (start, start)
+        is_header = cuts and start + 1 < cuts[0] <= min(start + 3, end - 2) and not values_in(start, cuts[0])
+        if is_header and values_in(cuts[0], end):  # several lines, with no rule above them
+            otherwise, is_open = (start, cuts[0]), True
         extent = Extent(*(otherwise if is_open else next(headers, otherwise)), end)
         while found and found[-1].end > extent.start:
             found.pop()
@@ -78,7 +81,7 @@ def _cuts(rows: Sequence[list[Row]], start: int, end: int, levels: Sequence[Stre
     left, right = min(words).left, right_edge(words)
     margin = 1.5 * words[0].size  # shorter rules stand below the names of groups
     heights = [rule.at for rule in levels if rule.start < left + margin and right - margin < rule.end]
-    first = max(0, start - _HEADER_LINES - 1)
+    first = max(0, start - HEADER_LINES - 1)
     baselines = [row[0][0].baseline for row in rows[first : end + 1]]
     above = rows[first - 1][0][0].baseline if first else baselines[0] - 2 * margin
     gaps = pairwise([above, *baselines, *[baselines[-1] + margin] * (end == len(rows))])

@@ -48,7 +48,11 @@ def framed_tables(
         free = set(beside).intersection(words)
         if _goes_on(inside, [word for word in free if not any(each.holds(word) for each in others)]):
             continue
-        wider, is_cut = _with_adjacent_rows(frame, words, text)
+        # A double rule makes a header a frame of the same width. A frame of another width keeps its rows.
+        apart = [
+            each for each in others if abs(each.xs[0] - frame.xs[0]) + abs(each.xs[-1] - frame.xs[-1]) > 2 * SNAP_POINTS
+        ]
+        wider, is_cut = _with_adjacent_rows(frame, words, apart, text)
         tables = [*grids_in(wider, [*filter(wider.holds, words)], text, earlier)]
         yield from (replace(table, is_doubtful=table.is_doubtful or is_cut) for table in tables)
         taken = {word for table in tables for word in table.words}
@@ -65,7 +69,7 @@ def _goes_on(inside: Sequence[Word], beside: Sequence[Word]) -> bool:
 
 
 def _with_adjacent_rows(
-    frame: TableFrame, words: Sequence[Word], text: Callable[[Row], str]
+    frame: TableFrame, words: Sequence[Word], others: Sequence[TableFrame], text: Callable[[Row], str]
 ) -> tuple[TableFrame, bool]:
     """Add a header above a frame and totals below it. Also says if a row is left out that may be a part of the table."""
     xs, ys, is_cut = frame.xs, [*frame.ys], False
@@ -77,6 +81,8 @@ def _with_adjacent_rows(
         for index, row in enumerate(rows[:2]):
             middle, size, cells = row[0].centre[1], row[0].size, cells_of(row)
             if (distance_ems := abs(middle - edge) / size) > 2 * _ADJACENT_EMS or len(cells) < 2:
+                break
+            if any(each.holds(row[0]) for each in others):
                 break
             places = [(bisect(xs, cell[0].left + 1), bisect(xs, cell[-1].right - 1)) for cell in cells]
             is_aligned = all(first == last for first, last in places) and len(set(places)) == len(places)

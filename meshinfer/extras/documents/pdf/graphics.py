@@ -65,15 +65,17 @@ class Graphics:
             if kind == pdfium.FPDF_PAGEOBJ_PATH:
                 self._add_path(each, to_page)
             elif kind == pdfium.FPDF_PAGEOBJ_IMAGE:
-                self.image_area += _area_scale(_matrix(each, to_page))  # an image fills the unit square
+                matrix = _matrix(each, to_page)  # an image fills the unit square
+                self.image_area += _area_scale(matrix)
+                axis, thickness = _axis_of(matrix.on_rect(0, 0, 1, 1))
+                if thickness < _RULE_POINTS and math.dist(axis[:2], axis[2:]) > 4 * thickness:  # as dvips draws rules
+                    self.sides.append(axis)
             elif kind == pdfium.FPDF_PAGEOBJ_FORM:
                 self._add(each, pdfium.FPDFFormObj_CountObjects, pdfium.FPDFFormObj_GetObject, _matrix(each, to_page))
 
     def _add_path(self, path: Any, to_page: Any) -> None:
-        left, bottom, right, top = box = to_page.on_rect(*_bounds(path))
+        axis, thickness = _axis_of(box := to_page.on_rect(*_bounds(path)))
         self.path_count += 1
-        x, y, thickness = (left + right) / 2, (bottom + top) / 2, min(right - left, top - bottom)
-        axis = (left, y, right, y) if right - left > top - bottom else (x, bottom, x, top)
         self.sides += [axis] * (_RULE_POINTS <= thickness < _STRIKE_POINTS)  # also white ones, between shaded cells
         if thickness < _RULE_POINTS:
             self.line_count += 1
@@ -117,6 +119,13 @@ class Graphics:
         tick_boxes = sum(width < _TICK_BOX_POINTS[1] and abs(width - height) < 1 for width, height in sizes)
         # Empty cells of a table are shapes too, but they are wider than high.
         return tick_boxes > 1 or sum(width * height for width, height in sizes if height > 30) > _DRAWING_POINTS
+
+
+def _axis_of(box: Box) -> tuple[Rule, float]:
+    """The line along the middle of a box, and the box's thickness."""
+    left, bottom, right, top = box
+    x, y = (left + right) / 2, (bottom + top) / 2
+    return ((left, y, right, y), top - bottom) if right - left > top - bottom else ((x, bottom, x, top), right - left)
 
 
 def _matrix(page_object: Any, to_page: Any) -> Any:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby, pairwise, product
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, looks_misread
+from meshinfer.extras.documents.pdf.doubts import NUMBER, is_value, looks_misread
 from meshinfer.extras.documents.pdf.frames import Stretch, TableFrame
 from meshinfer.extras.documents.pdf.tables import PageTable, TableText
 from meshinfer.extras.documents.pdf.words import (
@@ -171,17 +171,29 @@ class _Grid:
                 is_doubtful |= table.is_doubtful or looks_misread([*found[:1], *table.rows])
                 # One value beside several lines may belong to all of them.
                 is_doubtful |= len(rows) > 3 and any(map(self._is_one_number, [*row.values()][1:]))
-                found += map(list, table.rows)
+                labels = [
+                    self._body_text(row[at], band, at) if at in row and self._is_tall(row[at]) else ""
+                    for at in self._columns
+                ]
+                found += ([a or b for a, b in zip(labels, each, strict=True)] for each in table.rows)
             else:
                 found.append([self._body_text(row.get(column), band, column) for column in self._columns])
                 is_doubtful |= self._may_be_rows(row)
         words = [word for cell in self._cells for word in cell.words]
         is_doubtful |= any(map(self._overflows, self._cells)) or (depth > 0 and _has_two_rows(rows[0].values()))
+        # Word leaves the names of bookmarks in cells, too small to see.
+        is_doubtful |= any(word.size < 0.2 * cell.lines[-1][-1].size for cell in self._cells for word in cell.words)
+        # A first band with lists of numbers is no header.
+        lists = [cell for cell in rows[0].values() if sum(is_value(self._text(line)) for line in cell.lines) > 2]
+        is_doubtful |= depth > 0 and len(lists) > 1
         # Repeated names belong to groups that are named outside the frame.
         names = [name for name, _ in groupby(found[0]) if name[:1].isalpha()]
         is_doubtful |= len(names) >= 2 * len(set(names)) > 0
         borders = [self._borders[at] for at in self._columns]
         return TableText(found, words, is_doubtful, borders) if len(found) > 1 or self._goes_on else None
+
+    def _is_tall(self, cell: _Cell) -> bool:
+        return sum(band in cell.bands for band in self._bands) > 1
 
     def _is_one_number(self, cell: _Cell) -> bool:
         return len(cell.lines) == 1 and bool(NUMBER.fullmatch(self._whole(cell)))
@@ -231,14 +243,23 @@ class _Grid:
 
     def _rows_within(self, row: dict[int, _Cell], *, is_alone: bool) -> PageTable | None:
         """The lines of a band, if it holds several rows. `is_alone`: few rules run across the table."""
-        cells = [*{id(cell): cell for cell in row.values()}.values()]
-        if len(cells) < 2 or any(sum(band in cell.bands for band in self._bands) > 1 for cell in cells):
+        cells = [*{id(cell): cell for cell in row.values() if not self._is_tall(cell)}.values()]
+        if len(cells) < 2 or any(
+            self._is_tall(cell) and cell.columns[0] > cells[0].columns[0] for cell in row.values()
+        ):
             return None
         values = [sum(bool(NUMBER.fullmatch(self._text(line))) for line in cell.lines) for cell in cells]
-        has_values = len(cells[0].lines) > 1 and any(
-            count > 1 and 2 * count > len(cell.lines) for count, cell in zip(values[1:], cells[1:], strict=True)
+        # Several rows may share their first cell. Another one then names each of them.
+        names = {len(cell.lines) for count, cell in zip(values, cells, strict=True) if not count}
+        if any(self._text(line)[0] in "([±" for cell in cells for line in cell.lines[1:]):  # remarks on the first line
+            names.clear()
+        has_values = any(
+            count > 1 and (2 * count > len(cell.lines) if len(cells[0].lines) > 1 else count in names)
+            for count, cell in zip(values[1:], cells[1:], strict=True)
         )
-        is_header = cells[0].bands[0] <= self._bands[0] and not is_alone and len(cells[0].lines) < 5
+        is_header = (
+            min(cell.bands[0] for cell in row.values()) <= self._bands[0] and not is_alone and len(cells[0].lines) < 5
+        )
         if is_header or not (has_values or (is_alone and self._may_be_rows(row))):
             return None
         homes = {word: self._spanned(cell)[0] for cell in cells for word in cell.words}
@@ -257,8 +278,8 @@ class _Grid:
         """The number of lines that begin although the line above had room for their first word."""
         width = self._frame.xs[cell.columns.stop] - self._frame.xs[cell.columns.start]
         return 1 + sum(
-            above[-1].right - above[0].left + line[0].right - line[0].left + 1.5 * line[0].size < width
-            and not self._text(line)[0].islower()
+            above[-1].right - above[0].left + line[0].right - line[0].left
+            < width - (4 if self._text(line)[0].islower() else 1.5) * line[0].size
             for above, line in pairwise(cell.lines)
         )
 

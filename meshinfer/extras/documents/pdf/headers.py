@@ -1,13 +1,15 @@
 """Reads the header of a table that has rules above and below it, but none between its columns. Pure.
 
-The columns come from the body. A name above a short rule belongs to each column along that rule.
+The columns come from the body. A name belongs to each column along the short rule below it, or to the group above
+which it is centred.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, takewhile
+from math import inf
 
 from meshinfer.extras.documents.pdf.frames import Stretch
 from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, overlapped, span_of
@@ -21,10 +23,12 @@ def with_header(
     columns, names = body.columns, [list[Row]() for _ in body.columns]
     inner = [rule for rule in levels if lines[0][0][0].baseline < rule.at < lines[-1][0][0].baseline]
     is_doubtful = False
-    for line in lines:
+    for index, line in enumerate(lines):
         taken: set[int] = set()
-        for cell in line:
-            group = _group(cell, line, inner, columns)
+        groups = [_group(cell, line, inner, columns) for cell in line]
+        if not any(groups):
+            groups = _centred_groups(line, [*chain(*lines[index + 1 :])], columns) or groups
+        for cell, group in zip(line, groups, strict=True):
             for piece in [cell] if group else _pieces(cell, columns, is_loose):
                 own = group or _columns_for(piece, columns)
                 if taken.intersection(own):
@@ -54,6 +58,35 @@ def _group(cell: Row, line: Sequence[Row], rules: Sequence[Stretch], columns: Se
     width, rest = divmod(len(along), len(names))
     group = along[names.index(cell) * width :][:width]
     return group if not rest and set(overlapped(cell, columns)) <= set(group) else []
+
+
+def _centred_groups(line: Sequence[Row], below: Sequence[Row], columns: Sequence[Span]) -> list[list[int]]:
+    """The columns of names that are centred above adjacent groups. One name alone fits groups of several widths."""
+    spans: dict[int, Span] = {}
+    for cell in below:
+        if len(own := _columns_for(cell, columns)) == 1:
+            edges = *span_of(cell), *spans.get(own[0], columns[own[0]])
+            spans[own[0]] = min(edges), max(edges)
+    if len(line) < 2 or not spans or all(len(overlapped(cell, [*spans.values()])) == 1 for cell in line):
+        return []
+    found = [groups for last in spans if (groups := _groups_up_to(last, line, spans))]
+    # Evenly spaced columns fit in several ways. Groups usually have the same width.
+    found = [groups for groups in found if len(found) == 1 or len({*map(len, groups)}) == 1]
+    return found[0] if len(found) == 1 else []
+
+
+def _groups_up_to(last: int, line: Sequence[Row], spans: Mapping[int, Span]) -> list[list[int]]:
+    """The groups, if the last one ends with that column. The rows' labels belong to none."""
+    groups: list[list[int]] = []
+    for cell in reversed(line):
+        run = takewhile(spans.__contains__, range(last, 0 if last else -1, -1))
+        shifts = {at: abs(_middle((spans[at][0], spans[last][1])) - _middle(span_of(cell))) for at in run}
+        if min(shifts.values(), default=inf) > cell[0].size:
+            return []
+        first = min(shifts, key=shifts.__getitem__)
+        groups.insert(0, [*range(first, last + 1)])
+        last = first - 1
+    return groups
 
 
 def _pieces(cell: Row, columns: Sequence[Span], is_loose: Callable[[Word, Word], bool]) -> list[Row]:

@@ -11,6 +11,7 @@ from meshinfer.extras.documents.pdf.columns import regions_of
 from meshinfer.extras.documents.pdf.framed import Rules, framed_tables
 from meshinfer.extras.documents.pdf.frames import Stretch, stretches_of
 from meshinfer.extras.documents.pdf.right_to_left import is_right_to_left, logical
+from meshinfer.extras.documents.pdf.ruled import ruled_tables
 from meshinfer.extras.documents.pdf.spaced import PARAGRAPH_EMS, WORD_GAP_EMS, SpacedRows, lower_quartile
 from meshinfer.extras.documents.pdf.tables import Span, TableText
 from meshinfer.extras.documents.pdf.words import (
@@ -20,6 +21,7 @@ from meshinfer.extras.documents.pdf.words import (
     gap_ems,
     pitch_ems,
     right_edge,
+    rows_of,
 )
 
 _MOST_INDENT = 24
@@ -28,8 +30,8 @@ _BESIDE_EMS = 2.5
 """Text beside a framed table is written first, up to a row that is further from the one above."""
 _CJK = re.compile(f"[{CJK}]")
 
-_Block = tuple[float, str]
-"""The last baseline of a framed table, and its text."""
+_Block = tuple[float, str | Sequence[Row]]
+"""The last baseline of a table, and its text. One between rules is read in its turn, as it may continue another."""
 
 
 class PageWriter:
@@ -54,16 +56,21 @@ class PageWriter:
         self._levels, self._uprights = stretches_of(rules)
         blocks: dict[Word, _Block] = {}
         taken: set[Word] = set()
+
+        def take(own: Sequence[Word], content: str | Sequence[Row]) -> None:
+            """One wide word holds the block's place in the reading order."""
+            top, bottom = (edge(own, key=attrgetter("baseline")) for edge in (min, max))
+            blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, content
+            taken.update(own)
+
         for found in framed_tables(words, rules, shades, self._text, self._borders):
             if isinstance(found, TableText):
                 self._tables.append(found)
-                own, text = found.words, "\n".join(found.markdown())
+                take(found.words, "\n".join(found.markdown()))
             else:
-                own, text = found, self._text_of(found, {})
-            # One wide word holds the block's place in the reading order.
-            top, bottom = (edge(own, key=attrgetter("baseline")) for edge in (min, max))
-            blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, text
-            taken.update(own)
+                take(found, self._text_of(found, {}))
+        for found in ruled_tables([word for word in words if word not in taken], self._levels):
+            take(found, rows_of(found))
         if self._tables:
             self._borders = max(self._tables, key=lambda table: table.words[0].baseline).borders
         words = [word for word in words if word not in taken] if taken else words
@@ -73,7 +80,7 @@ class PageWriter:
         texts: list[str] = []
         for region in regions_of([*words, *blocks]):
             rows = [*filter(None, ([word for word in row if word not in blocks] for row in region))]
-            for top, bottom, text in [
+            for top, bottom, content in [
                 (word.baseline, *blocks[word]) for row in region for word in row if word in blocks
             ]:
                 above = sum(row[0].baseline <= bottom for row in rows)
@@ -83,16 +90,17 @@ class PageWriter:
                     and rows[above - 1][0].baseline > top
                 ):
                     above += 1
-                texts += self._paragraphs(rows[:above]), text
+                texts.append(self._paragraphs(rows[:above]))
+                texts.append(content if isinstance(content, str) else self._paragraphs(content, is_table=True))
                 rows = rows[above:]
             texts.append(self._paragraphs(rows))
         return "\n\n".join(filter(None, texts))
 
-    def _paragraphs(self, rows: Sequence[Row]) -> str:
-        return "\n".join(self._lines(rows)).strip("\n") if rows else ""
+    def _paragraphs(self, rows: Sequence[Row], *, is_table: bool = False) -> str:
+        return "\n".join(self._lines(rows, is_table=is_table)).strip("\n") if rows else ""
 
-    def _lines(self, rows: Sequence[Row]) -> Iterator[str]:
-        spaced = SpacedRows(rows, self._levels, self._uprights, self._text)
+    def _lines(self, rows: Sequence[Row], *, is_table: bool) -> Iterator[str]:
+        spaced = SpacedRows(rows, self._levels, self._uprights, self._text, is_table=is_table)
         paragraph_ems = max(PARAGRAPH_EMS, 1.2 * lower_quartile(spaced.pitches[1:]) * (len(rows) > 12))
         margin = lower_quartile([row[0].left for row in rows])
         at, is_after_table = 0, False

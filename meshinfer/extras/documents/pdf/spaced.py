@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, pairwise
 from statistics import median
 
 from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_value, looks_misread
@@ -35,21 +35,30 @@ _TABLE_GAP_EMS = 4.0
 PARAGRAPH_EMS = 1.7
 """Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
 _LIST_MARKER = re.compile(r"([^\w\s]|o|[(\[]?\w{1,3}[.)\]]|\d+(\.\d+)*\.|\[[ x]\]) ?")
-_CAPTION = re.compile(r"(tab|fig|exhibit)\w*\.? \w?[\d.:–-]+|(source|note)s?:", re.IGNORECASE)
+CAPTION = re.compile(r"(tab|fig|exhibit)\w*\.? (\w?[\d.:–-]+|[IVX]+\b[.:]?)|(source|note)s?:", re.IGNORECASE)
 
 
 class SpacedRows:
-    """The rows of one region."""
+    """The rows of one region. `is_table`: rules have shown that they are one table."""
 
     def __init__(
-        self, rows: Sequence[Row], levels: Sequence[Stretch], uprights: Sequence[Stretch], text: Callable[[Row], str]
+        self,
+        rows: Sequence[Row],
+        levels: Sequence[Stretch],
+        uprights: Sequence[Stretch],
+        text: Callable[[Row], str],
+        *,
+        is_table: bool,
     ) -> None:
         self._levels, self._uprights, self._text = levels, uprights, text
+        rows = [*map(_with_signs_moved, rows)]
         gaps = [*map(_gaps, rows)]
         self.pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False)]
         self.space_ems = lower_quartile([gap for row in gaps for gap in row if gap < 0.7] or [0.25])
         self.cells = [*map(self._cells, rows, gaps, strict=False)]
-        extents = extents_of(self._table_ranges(self.cells, self.pitches), self.cells, levels, text)
+        is_whole = is_table and sum(len(row) > 1 for row in self.cells) > 1
+        ranges = [(0, len(rows))] if is_whole else self._table_ranges(self.cells, self.pitches)
+        extents = extents_of(ranges, self.cells, levels, text)
         self._extents = {extent.start: extent for extent in extents}
 
     def table_at(self, start: int, earlier: Sequence[Span]) -> tuple[TableText, Sequence[Span], int] | None:
@@ -124,12 +133,12 @@ class SpacedRows:
             return [row]
         cells = split(row, lambda before, after: gap_ems(before, after) > least)
         is_list_item = len(cells) == 2 and len(cells[0]) == 1 and max(gaps) < 3 and _LIST_MARKER.fullmatch(row[0].text)
-        is_caption = len(cells) == 2 and len(cells[1]) > 3 and _CAPTION.fullmatch(self._text(cells[0]))
+        is_caption = len(cells) == 2 and len(cells[1]) > 3 and CAPTION.fullmatch(self._text(cells[0]))
         return [row] if is_list_item or is_caption else cells
 
     def _is_loose(self, before: Word, after: Word) -> bool:
         """Whether a gap is wider than a space, as between the cells of a tight table."""
-        return gap_ems(before, after) > 1.25 * self.space_ems
+        return gap_ems(before, after) > max(0.36, 1.25 * self.space_ems)
 
     def _begins_another(self, above: Sequence[list[Row]], row: Sequence[Row]) -> bool:
         """Whether a row is a sentence, or a header with more columns, such as an invoice's below two addresses."""
@@ -199,6 +208,24 @@ def _is_above_values(cell: Row, rows: Sequence[list[Row]]) -> bool:
     return (
         len(pairs) > 1 and is_beside_labels and cell[0].left < right_edge(word for _, value in pairs for word in value)
     )
+
+
+def _with_signs_moved(row: Row) -> Row:
+    """Move a currency sign from the left edge of its cell to its amount, so that it gets no column of its own."""
+    moved = [*row]
+    for at, (sign, amount) in enumerate(pairwise(row)):
+        is_sign = sign.text.strip() in ("$", "£") and (not at or gap_ems(row[at - 1], sign) > 0.45)
+        if is_sign and gap_ems(sign, amount) > 0.3 and NUMBER.fullmatch(amount.text):
+            moved[at] = sign._replace(left=amount.left - (sign.right - sign.left), right=amount.left)
+    return moved
+
+
+def has_cells(row: Row) -> bool:
+    cells = cells_of(row)
+    is_list_item = (
+        len(cells) == 2 and len(cells[0]) == 1 and gap_ems(*row[:2]) < 1.5 and _LIST_MARKER.fullmatch(row[0].text)
+    )
+    return len(cells) > 1 and not is_list_item and not _is_sentence(row, _gaps(row))
 
 
 def _gaps(row: Row) -> list[float]:

@@ -6,6 +6,8 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby, pairwise
+from math import inf
+from statistics import median_high
 
 from meshinfer.extras.documents.pdf.doubts import NUMBER
 from meshinfer.extras.documents.pdf.words import (
@@ -95,11 +97,11 @@ class PageTable:
         return cls(columns, [_placed(line, columns, is_loose) for line in lines], text)
 
     def read(self) -> TableText:
-        rows = [
-            [" ".join(map(self.text, filter(None, cell))) for cell in zip(*lines, strict=True)]
-            for lines in _with_centred_joined(self._rows())
-        ]
+        groups = self._with_descriptions_joined(_with_centred_joined(self._rows()))
+        rows = [[" ".join(map(self.text, filter(None, cell))) for cell in zip(*lines, strict=True)] for lines in groups]
         is_doubtful = any(self._is_mixed(cell, line) for line in self.lines for cell in line if cell)
+        body = groups[self.has_header :]
+        is_doubtful |= self._has_inner_header() or self._has_close_rows(body) or any(map(self._may_be_rows, body))
         return TableText(rows, [word for line in self.lines for word in chain(*line)], is_doubtful and len(rows) > 2)
 
     def _is_mixed(self, cell: Row, line: _Line) -> bool:
@@ -110,28 +112,91 @@ class PageTable:
         spans_columns = len(overlapped(cell, self.columns)) > 1 and any(line[1:])
         return has_two_numbers or spans_columns or has_overlap(cell) or len(cells_of(cell, 2)) > 1
 
+    def _bands(self) -> list[list[_Line]]:
+        return [[*band] for _, band in groupby(self.lines, lambda line: bisect_left(self.rules, max(line)[0].baseline))]
+
+    def _has_inner_header(self) -> bool:
+        """Whether rules set names off between two runs of rows, which may be two tables."""
+        bands = self._bands()
+        return any(
+            len(band) <= 3 < min(sum(map(all, above)), sum(map(all, below)))
+            and all(band[0][1:])
+            and not any(NUMBER.fullmatch(self.text(cell)) for cell in band[0][1:])
+            for above, band, below in zip(bands, bands[1:], bands[2:], strict=False)
+        )
+
+    def _has_close_rows(self, rows: Sequence[Sequence[_Line]]) -> bool:
+        """Whether two rows may be one, or share a cell: they are nearer than the others, and no column has two numbers."""
+        pairs = [(above[-1], row[0]) for above, row in pairwise(rows)]
+        pitches = [pitch_ems([*chain(*above)], [*chain(*line)]) for above, line in pairs]
+        least = 0.8 * median_high(pitches or [0])
+        return any(
+            pitch < least
+            and not any(max(above)[0].baseline < rule < max(line)[0].baseline for rule in self.rules)
+            and all(self._has_one_number([*filter(None, cell)]) for cell in zip(*first, *second, strict=True))
+            for pitch, (above, line), (first, second) in zip(pitches, pairs, pairwise(rows), strict=True)
+        )
+
+    def _may_be_rows(self, lines: Sequence[_Line]) -> bool:
+        """Whether a row may be several that share their first cell: the other cells are lists of one length."""
+        _, *cells = ([*filter(None, cell)] for cell in zip(*lines, strict=True))
+        is_even = len(cells) > 1 and len({*map(len, cells)}) == 1 and len(cells[0]) > 1
+        return is_even and not any(self.text(line)[0].islower() for line in chain(*cells))
+
     def _rows(self) -> Iterator[Sequence[_Line]]:
-        """Group the lines of wrapped cells. The content stream finishes such a cell before it begins the next."""
-        bands = [
-            [*band] for _, band in groupby(self.lines, lambda line: bisect_left(self.rules, max(line)[0].baseline))
-        ]
+        """The lines of each row."""
+        bands = self._bands()
         if len(bands) > 3 and all(map(self._may_be_row, bands)):
             yield from bands
             return
-        orders = [[word.order for word in chain(*line) if word.order < UNORDERED] for line in self.lines]
+        labelled = [*map(self._labelled, bands)]
+        if any(labelled):
+            for band, rows in zip(bands, labelled, strict=True):
+                yield from rows or self._wrapped_rows(band)
+            return
+        yield from self._wrapped_rows(self.lines)
+
+    def _wrapped_rows(self, band: Sequence[_Line]) -> Iterator[Sequence[_Line]]:
+        """Group the lines of wrapped cells. The content stream finishes such a cell before it begins the next."""
+        orders = [[word.order for word in chain(*line) if word.order < UNORDERED] for line in band]
         groups: list[list[_Line]] = []
         latest = -1
-        for index, line in enumerate(self.lines):
+        for index, line in enumerate(band):
             is_interleaved = min(chain(*orders[index : index + 3]), default=UNORDERED) < latest
-            overlaps = index and pitch_ems([*chain(*self.lines[index - 1])], [*chain(*line)]) < HALF_LINE_EMS
+            overlaps = index and pitch_ems([*chain(*band[index - 1])], [*chain(*line)]) < HALF_LINE_EMS
             if not groups or not (is_interleaved or overlaps or self._continues(groups[-1], line)):
                 groups.append([])
                 latest = -1
             groups[-1].append(line)
             latest = max([latest, *orders[index]])
         for lines in groups:
-            is_header = self.has_header and lines is groups[0] and len(lines) <= _HEADER_LINES and len(groups) > 2
+            is_header = (
+                self.has_header and lines[0] is self.lines[0] and len(lines) <= _HEADER_LINES and len(groups) > 2
+            )
             yield from [lines] if len(lines) == 1 or self._is_one_row(lines, is_header) else ([line] for line in lines)
+
+    def _labelled(self, lines: Sequence[_Line]) -> list[list[_Line]]:
+        """The rows between two rules, if first cells are centred beside all of them. Each row gets those labels."""
+        heights = [[line[at][0].baseline for line in lines if line[at]] for at in range(len(self.columns))]
+        most = max(heights, key=len)
+        is_label = [
+            not own
+            or (
+                len(own) < len(most)
+                and (own[-1] - own[0]) / max(1, len(own) - 1) < _WRAP_EMS * (size := max(lines[0])[0].size)
+                and abs(own[0] + own[-1] - most[0] - most[-1]) < min(size, own[0] - most[0])
+            )
+            for own in heights
+        ]
+        count = is_label.index(False)
+        rows = [[Row()] * count + line[count:] for line in lines if any(line[count:])]
+        has_numbers = any(
+            all(NUMBER.fullmatch(self.text(cell) if cell else "") for cell in own) for own in zip(*rows, strict=True)
+        )
+        labels = [line[:count] + [Row()] * (len(line) - count) for line in lines if any(line[:count])]
+        if not (labels and has_numbers and all(row[count] and self.text(row[count])[0] not in "([" for row in rows)):
+            return []
+        return [[*labels, row] for row in rows]
 
     def _may_be_row(self, lines: Sequence[_Line]) -> bool:
         """Whether the lines between two rules have no sign of several rows."""
@@ -150,6 +215,25 @@ class PageTable:
         *others, last = line
         before = None if any(others) else next((each[-1] for each in reversed(above) if each[-1]), None)
         return before is not None and self._is_wrapped([before, last], self.columns[-1])
+
+    def _with_descriptions_joined(self, rows: Sequence[Sequence[_Line]]) -> list[Sequence[_Line]]:
+        """Join lines that have only a text to the row with amounts above, if the next row is further away."""
+        found: list[Sequence[_Line]] = []
+        starts = [at for at, row in enumerate(rows) if not at or row[0][0] or sum(map(any, zip(*row, strict=True))) > 1]
+        for start, end in pairwise([*starts, len(rows)]):
+            first, *rest = own = [*chain(*rows[start:end])]
+            lines = [[*chain(*line)] for line in [*own, *chain(*rows[end : end + 1])]]
+            pitches = [*map(pitch_ems, lines, lines[1:], strict=False), inf]
+            at = next(at for at, cell in enumerate(own[-1]) if cell)
+            is_one = (
+                end > start + 1
+                and all(line[at] and abs(line[at][0].left - own[-1][at][0].left) < _ALIGNED_POINTS for line in own)
+                and max(pitches[: len(rest)]) < min(_WRAP_EMS, pitches[len(rest)] - 0.1)
+                and not NUMBER.fullmatch(self.text(first[at]))
+                and any(cell and NUMBER.fullmatch(self.text(cell)) for cell in first[at + 1 :])
+            )
+            found += [own] if is_one else rows[start:end]
+        return found
 
     def _is_one_row(self, lines: Sequence[_Line], is_header: bool) -> bool:
         """Tell wrapped cells from a table that was written column by column, or a form whose entries come last."""
