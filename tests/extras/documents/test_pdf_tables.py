@@ -227,3 +227,9 @@ def test_a_title_and_a_note_in_the_frame_stay_outside_the_table():
         pdf(at(50, 720, "Holidays") + cells([*STAFF, ["As of May"]]) + frame), "a.pdf", with_pictures=False
     ).text
     assert (text.splitlines()[0], rows_in(text), text.splitlines()[-1]) == ("Holidays", STAFF, "As of May")
+
+
+def test_a_font_with_very_high_boxes_keeps_its_size():
+    descriptor = "<</FontName/Cambria/Flags 32/Ascent 3117/Descent -2463/FontBBox[-1475 -2463 2867 3117]>>"
+    font = f"<</Type/Font/Subtype/TrueType/BaseFont/Cambria/FontDescriptor{descriptor}>>"
+    assert rows_in(read(pdf(cells(STAFF).replace("/F", "/G"), font=font), "a.pdf", with_pictures=False).text) == STAFF

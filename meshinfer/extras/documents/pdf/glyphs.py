@@ -71,9 +71,10 @@ def words_of(page: Any, text_page: Any, graphics: Graphics) -> tuple[dict[int, l
         text = _with_whole_clusters(text, calls, clusters_of(page), box_left, box_right)
         is_blank = _matches(r"\s", text)
     # Type 3 fonts have units of their own, so the size is believed only if it agrees with the glyph's box.
+    # The boxes of Cambria are 5.6 times as high as its size.
     sizes = np.abs(sizes) * np.hypot(c, d)
     extents = np.maximum(box_right - box_left, box_top - box_bottom)
-    sizes = np.maximum(np.where((sizes < extents / 4) | (sizes > 20 * extents), extents, sizes), 0.1)
+    sizes = np.maximum(np.where((sizes < extents / 6) | (sizes > 20 * extents), extents, sizes), 0.1)
     is_vertical = _is_vertical(text, x, y, sizes, is_blank) & (degrees == 0)
     degrees[is_vertical] = 270
     radians = np.radians(degrees)
