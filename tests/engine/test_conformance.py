@@ -503,6 +503,11 @@ def test_an_engine_names_its_device_and_measures_it(name: str):
     assert ([each.kind for each in measured], trial) == (["float32"], None)
 
 
+def test_mlx_is_not_measured_in_place_of_another_engines_device() -> None:
+    with pytest.raises(BadInput, match="no device 'CPU'"):
+        find_engine("mlx").measure([], 0.0, 0, "CPU")
+
+
 def test_an_unknown_engine_is_refused():
     with pytest.raises(BadInput, match="unknown engine 'other'"):
         find_engine("other")

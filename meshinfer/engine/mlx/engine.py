@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
 from meshinfer.engine.mlx.machine.platform import Platform, choose_reference, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
@@ -109,7 +109,8 @@ class MlxEngine(Engine):
     def measure(
         self, kinds: Sequence[tuple[str, LayerShape]], seconds: float, memory_bytes: int, device_id: str = ""
     ) -> tuple[tuple[MeasuredKind, ...], MemoryTrial | None]:
-        del device_id  # MLX has only the main device
+        if device_id:
+            raise BadInput(f"MLX has no device {device_id[:64]!r}", expected="none, for the main device")
         platform = _prepared()
         from meshinfer.engine.mlx.machine.memory_trial import TRIAL_SECONDS, try_memory
         from meshinfer.engine.mlx.machine.speed import measure_speeds
