@@ -120,6 +120,9 @@ class Mesh:
     def doubtful(self) -> frozenset[NodeId]:
         return frozenset(self.silent)
 
+    def patience_seconds(self) -> float:
+        return 0.0
+
     def out_of_reach(self) -> frozenset[NodeId]:
         return frozenset()
 
