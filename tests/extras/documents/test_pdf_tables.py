@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 import pytest
@@ -24,6 +25,12 @@ DONORS = (
 )
 YEARS = (("Shop", "In", "Out", "In", "Out"), ("North", "1", "2", "3", "4"), ("South", "5", "6", "7", "8"))
 NESTED = (("Shop", "May In", "May Out", "June In", "June Out"), *YEARS[1:])
+LETTERS = (("Year", "Plot", "Yield"), ("2019", "T0", "22.5a"), ("", "T1", "20.1c"), ("2020", "T0", "25.4a"))
+PROSE = (
+    ("The rent of the second", "It rises by one percent"),
+    ("Bonn flat and of all its", "May by May"),
+    ("Garages", ""),
+)
 XS = (50, 150, 250, 350, 450)
 
 
@@ -160,6 +167,74 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         cells(STAFF) + at(120, 680, "$"),
         (STAFF[0], ("Anna", "$12"), *STAFF[2:]),
     ),
+    "centred groups without rules": (GROUPS, NESTED),
+    "units below the names": (
+        cells([("Shop", "Sales", "Costs"), ("", "euros", "pounds"), *SHOPS[1:]]),
+        (("Shop", "Sales euros", "Costs pounds"), *SHOPS[1:]),
+    ),
+    "one centred group": (
+        cells([row[:3] for row in YEARS]) + at(198, 720, "May") + levels(45, 300, 735, 695, 655),
+        [row[:3] for row in NESTED],
+    ),
+    "a group between upright rules": (
+        cells([("Shop", "A", "B", "C", "D"), *YEARS[1:]])
+        + at(240, 720, "May")
+        + levels(45, 545, 695)
+        + uprights(655, 735, 145, 445)
+        + uprights(655, 715, 245, 345),
+        (("Shop", "May A", "May B", "May C", "D"), *YEARS[1:]),
+    ),
+    "a group between the only upright rules": (
+        cells([("Shop", "A", "B", "C", "D"), *YEARS[1:]])
+        + at(240, 720, "May")
+        + levels(45, 480, 735, 695, 655)
+        + uprights(655, 735, 145, 445)
+        + uprights(655, 715, 345),
+        (("Shop", "May A", "May B", "May C", "D"), *YEARS[1:]),
+    ),
+    "values with letters below an empty label": (cells(LETTERS), LETTERS),
+    "evenly spaced names": (
+        cells([("Shop", "In", "Out", "It", "Our"), *YEARS[1:]], (50, 90, 112, 143, 162)),
+        (("Shop", "In", "Out", "It", "Our"), *YEARS[1:]),
+    ),
+    "a page's head above the caption": (
+        cells([("Report", "17")], (50, 500), [755]) + at(90, 725, "Table 1: Shops") + cells(SHOPS),
+        SHOPS,
+    ),
+    "a note among the rows": (
+        cells([*STAFF[:2], ["Note: ill"], *STAFF[2:]]),
+        (*STAFF[:2], ("Note: ill", ""), *STAFF[2:]),
+    ),
+    "wrapped text in all cells between rules": (
+        cells([("Item", "Plan")], (50, 200))
+        + "".join(cells(PROSE, (50, 200), (y, y - 14, y - 28)) for y in (680, 630, 580, 530))
+        + levels(45, 345, 715, 695, 645, 595, 545, 495),
+        [("Item", "Plan"), *[tuple(" ".join(cell).strip() for cell in zip(*PROSE, strict=True))] * 4],
+    ),
+    "falling years beside short rules": (
+        cells([("Year", "Shop", "Rent"), *[("", *row[:2]) for row in SHOPS[1:3]] * 3], (50, 90, 190))
+        + cells([["2022"], ["2021"], ["2020"]], ys=(670, 630, 590))
+        + levels(45, 245, 715, 695, 655, 615, 575)
+        + levels(85, 245, 674, 634, 594)
+        + uprights(575, 715, 45, 85, 185, 245),
+        [("Year", "Shop", "Rent"), *((year, *row[:2]) for year in ("2022", "2021", "2020") for row in SHOPS[1:3])],
+    ),
+    "thin bars beside sorted values": (
+        cells([row[:2] for row in SHOPS]) + levels(175, 260, 684, 664, 644),
+        [row[:2] for row in SHOPS],
+    ),
+}
+NO_TABLES = {
+    "a chart": cells([["40"], ["30"], ["20"], ["10"]], ys=(500, 470, 440, 410))
+    + levels(68, 300, 504, 474, 444, 414)
+    + cells([("", "Tea"), ("17", "Milk")], (90, 240), (485, 455))
+    + cells([("May", "June", "July")], (90, 170, 240), [398]),
+    "a formula": at(50, 500, "f =")
+    + at(100, 508, "a + b")
+    + at(170, 508, "c")
+    + at(111, 492, "2")
+    + at(150, 492, "d")
+    + at(300, 500, "e"),
 }
 UNCLEAR = {
     "two wrapped names": cells(
@@ -187,7 +262,10 @@ UNCLEAR = {
     + levels(45, 245, *range(635, 716, 20))
     + uprights(635, 715, 45, 145, 245),
     "side by side": cells(BOTH),
-    "groups without rules": GROUPS,
+    "left-aligned groups without rules": cells(YEARS) + at(150, 720, "May") + at(350, 720, "June"),
+    "a name that is not set like the one below": cells(SHOPS) + at(135, 720, "Spring") + levels(45, 300, 735, 695, 635),
+    "a section's name above the values": cells([("Shop", "Sales", "Costs"), ("", "Panel A"), *SHOPS[1:]]),
+    "a row of words above the values": cells([SHOPS[0], ("Plan", "none", "none"), *SHOPS[1:]]),
     "clipped cell": cells(DONORS, (50, 120)) + levels(45, 245, *range(615, 716, 20)) + uprights(615, 715, 45, 118, 245),
     "one value beside two lines": cells(
         [("Name", "Phone", "Room"), ("Anna", "496", "12"), ("Roth", "497"), ("Ben", "222", "14"), ("Cleo", "333", "15")]
@@ -209,6 +287,13 @@ def test_rules_and_frames_show_the_cells(name: str):
 def test_the_page_of_an_unclear_table_is_named(name: str):
     (notice,) = read(pdf(cells(STAFF), UNCLEAR[name]), "a.pdf", with_pictures=False).notices
     assert "table on page 2 of a.pdf" in notice
+
+
+@pytest.mark.parametrize("name", NO_TABLES)
+def test_labels_that_stand_apart_stay_text(name: str):
+    found = read(pdf(cells(STAFF) + NO_TABLES[name]), "a.pdf", with_pictures=False)
+    assert (rows_in(found.text), found.notices) == (STAFF, ())
+    assert set(re.findall(r"\((.*?)\) Tj", NO_TABLES[name])) <= set(re.split(r"\s{2,}|\n", found.text))
 
 
 def test_a_drawn_table_keeps_its_empty_columns_on_later_pages():

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 _Rows = Sequence[Sequence[str]]
 
-NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3})?")
+NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3}|[a-z]{1,2})?")
 _YEAR = re.compile(r"\W*(19|20)\d\d(\W.*)?")
 _FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
 

@@ -7,13 +7,10 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from meshinfer.extras.documents.pdf.doubts import has_values
-from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, TableFrame, frames_of, stretches_of
+from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Rules, TableFrame, frames_of, stretches_of
 from meshinfer.extras.documents.pdf.grids import grids_in
 from meshinfer.extras.documents.pdf.tables import TableText
 from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, rows_of
-
-Rules = Sequence[Sequence[float]]
-"""x and y of both ends of each line, in the coordinates of `Word`."""
 
 _MOST_FRAMES = 200
 """Number of a page's frames that are examined. Each takes a pass over the page's words."""

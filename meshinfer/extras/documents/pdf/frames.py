@@ -11,6 +11,9 @@ import numpy as np
 
 from meshinfer.extras.documents.pdf.words import Word
 
+Rules = Sequence[Sequence[float]]
+"""x and y of both ends of each line, in the coordinates of `Word`."""
+
 SNAP_POINTS = 3.0
 """Rules that are nearer are one, such as a double line, and smaller gaps are closed. Raising it joins narrow rows."""
 _MOST_RULES = 1000

@@ -9,11 +9,11 @@ from __future__ import annotations
 from bisect import bisect
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, groupby, pairwise, product
 
 from meshinfer.extras.documents.pdf.doubts import NUMBER, is_value, looks_misread
-from meshinfer.extras.documents.pdf.frames import Stretch, TableFrame
+from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch, TableFrame
 from meshinfer.extras.documents.pdf.tables import PageTable, TableText
 from meshinfer.extras.documents.pdf.words import (
     CELL_GAP_EMS,
@@ -49,8 +49,12 @@ def grids_in(
 
     `earlier` are the `borders` of the table before. If it goes on here, its columns stay, also those that are now empty.
     """
-    if len(frame.xs) < 3 or len(frame.xs) * len(frame.ys) > _MOST_PLACES:
+    if len(frame.xs) < 3 or len(frame.ys) < 2 or len(frame.xs) * len(frame.ys) > _MOST_PLACES:
         return
+    # Upright rules that begin within the header leave room for the names of groups above them.
+    top, bottom = frame.ys[0] + 2 * SNAP_POINTS, frame.ys[1] - 2 * SNAP_POINTS
+    starts = [rule.start for rule in frame.uprights if top < rule.start < bottom]
+    frame = replace(frame, ys=sorted([*frame.ys, *sorted(starts)[:1]]))
     cells = [part for cell in _cells(frame, words) for part in _parts(cell, frame, text)]
     bands = range(len(frame.ys) - 1)
     divided = {band for band, rule in product(bands, frame.uprights) if _divides(rule, band, frame)}

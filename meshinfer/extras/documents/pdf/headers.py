@@ -12,22 +12,34 @@ from itertools import chain, takewhile
 from math import inf
 
 from meshinfer.extras.documents.pdf.frames import Stretch
-from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, overlapped, span_of
+from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, is_flush, overlapped, span_of
 from meshinfer.extras.documents.pdf.words import Row, Word, split
 
 
 def with_header(
-    body: PageTable, lines: Sequence[list[Row]], levels: Sequence[Stretch], is_loose: Callable[[Word, Word], bool]
+    body: PageTable,
+    lines: Sequence[list[Row]],
+    levels: Sequence[Stretch],
+    uprights: Sequence[Stretch],
+    is_loose: Callable[[Word, Word], bool],
+    *,
+    is_ruled: bool,
 ) -> TableText | None:
-    """The table below the header's `lines`. None if a name has no column, or a column has two names side by side."""
+    """The table below the header's `lines`. None if a name has no column, or a column has two names side by side.
+
+    Unless a rule sets the header off, its first line must name every column of values.
+    """
     columns, names = body.columns, [list[Row]() for _ in body.columns]
     inner = [rule for rule in levels if lines[0][0][0].baseline < rule.at < lines[-1][0][0].baseline]
-    is_doubtful = False
+    walls = [rule for rule in uprights if rule.start < lines[-1][0][0].centre[1] < rule.end]
+    is_doubtful, lone = False, dict[int, Row]()
     for index, line in enumerate(lines):
         taken: set[int] = set()
-        groups = [_group(cell, line, inner, columns) for cell in line]
+        groups = [_group(cell, line, inner, columns) or _walled(cell, line, walls, columns) for cell in line]
         if not any(groups):
-            groups = _centred_groups(line, [*chain(*lines[index + 1 :])], columns) or groups
+            skipped = int(_columns_for(line[0], columns) == [0])
+            centred = _centred_groups(line[skipped:], [*chain(*lines[index + 1 :])], columns)
+            groups = groups[:skipped] + centred if centred else groups
         for cell, group in zip(line, groups, strict=True):
             for piece in [cell] if group else _pieces(cell, columns, is_loose):
                 own = group or _columns_for(piece, columns)
@@ -35,8 +47,13 @@ def with_header(
                     return None
                 taken.update(own)
                 is_doubtful |= len(own) > 1 and not group
+                if not group and (above := lone.get(own[0])):  # it may name a group, unless it is set as this line is
+                    is_doubtful |= not is_flush(span_of(above), span_of(piece), 0.6 * piece[0].size)
+                lone[own[0]] = [] if group else piece
                 for at in own:
                     names[at].append(piece)
+        if not (is_ruled or all(names[1:])):
+            return None
     table = body.read()
     header = [" ".join(map(body.text, pieces)) for pieces in names]
     words = [*chain(*chain(*lines)), *table.words]
@@ -60,15 +77,27 @@ def _group(cell: Row, line: Sequence[Row], rules: Sequence[Stretch], columns: Se
     return group if not rest and set(overlapped(cell, columns)) <= set(group) else []
 
 
+def _walled(cell: Row, line: Sequence[Row], walls: Sequence[Stretch], columns: Sequence[Span]) -> list[int]:
+    """The columns between the upright rules beside a name, if it is alone there, and further rules begin below it."""
+    xs = [rule.at for rule in walls if rule.start < cell[0].centre[1]]
+    left = max([columns[0][1], *(x for x in xs if x < cell[0].left)])
+    right = min([inf, *(x for x in xs if x > cell[0].left)])
+    is_alone = [each for each in line if left < each[0].left < right] == [cell]
+    has_inner = any(left < rule.at < min(right, columns[-1][0]) for rule in walls)
+    return [at for at, column in enumerate(columns) if is_alone and has_inner and left < _middle(column) < right]
+
+
 def _centred_groups(line: Sequence[Row], below: Sequence[Row], columns: Sequence[Span]) -> list[list[int]]:
-    """The columns of names that are centred above adjacent groups. One name alone fits groups of several widths."""
+    """The columns of names that are centred above adjacent groups. They must fit in only one way."""
     spans: dict[int, Span] = {}
     for cell in below:
         if len(own := _columns_for(cell, columns)) == 1:
             edges = *span_of(cell), *spans.get(own[0], columns[own[0]])
             spans[own[0]] = min(edges), max(edges)
-    if len(line) < 2 or not spans or all(len(overlapped(cell, [*spans.values()])) == 1 for cell in line):
+    if not spans or all(len(overlapped(cell, [*spans.values()])) == 1 for cell in line):
         return []
+    if len(line) == 1 and any(abs(line[0][0].left - left) < 1 for left, _ in spans.values()):
+        return []  # it is left-aligned, so its length says nothing
     found = [groups for last in spans if (groups := _groups_up_to(last, line, spans))]
     # Evenly spaced columns fit in several ways. Groups usually have the same width.
     found = [groups for groups in found if len(found) == 1 or len({*map(len, groups)}) == 1]

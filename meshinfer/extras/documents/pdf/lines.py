@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
+from meshinfer.extras.documents.pdf.charts import charts
 from meshinfer.extras.documents.pdf.columns import regions_of
-from meshinfer.extras.documents.pdf.framed import Rules, framed_tables
-from meshinfer.extras.documents.pdf.frames import Stretch, stretches_of
+from meshinfer.extras.documents.pdf.framed import framed_tables
+from meshinfer.extras.documents.pdf.frames import Rules, Stretch, stretches_of
 from meshinfer.extras.documents.pdf.right_to_left import is_right_to_left, logical
 from meshinfer.extras.documents.pdf.ruled import ruled_tables
 from meshinfer.extras.documents.pdf.spaced import PARAGRAPH_EMS, WORD_GAP_EMS, SpacedRows, lower_quartile
@@ -18,6 +19,7 @@ from meshinfer.extras.documents.pdf.words import (
     CJK,
     Row,
     Word,
+    cells_of,
     gap_ems,
     pitch_ems,
     right_edge,
@@ -63,7 +65,11 @@ class PageWriter:
             blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, content
             taken.update(own)
 
-        for found in framed_tables(words, rules, shades, self._text, self._borders):
+        for found in charts(words, rules, self._levels):
+            take(found, "\n".join("  ".join(map(self._text, cells_of(row))) for row in rows_of(found)))
+        for found in framed_tables(
+            [word for word in words if word not in taken], rules, shades, self._text, self._borders
+        ):
             if isinstance(found, TableText):
                 self._tables.append(found)
                 take(found.words, "\n".join(found.markdown()))

@@ -11,7 +11,7 @@ from meshinfer.extras.documents.pdf.columns import regions_of
 from meshinfer.extras.documents.pdf.doubts import has_values
 from meshinfer.extras.documents.pdf.extents import HEADER_LINES
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch
-from meshinfer.extras.documents.pdf.spaced import CAPTION, has_cells
+from meshinfer.extras.documents.pdf.spaced import has_cells, is_caption
 from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, rows_of
 
 _MOST_STACKS = 20
@@ -35,7 +35,7 @@ def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[l
         bands = [*map(rows_of, placed)]
         inner = [_is_part(rows, *edges, left, right) for rows, edges in zip(bands[1:], pairwise(ys), strict=False)]
         for is_part, run in groupby(range(1, len(ys)), [False, *inner].__getitem__):
-            own = [at for at in run if is_part and any(map(has_cells, bands[at]))]
+            own = [at for at in run if is_part and _has_columns(bands[at])]
             if not own or _goes_on([*chain(*bands[own[-1] + 1 :])][:1], ys[own[-1]]):
                 continue
             parts = bands[own[0] : own[-1] + 1]
@@ -62,18 +62,18 @@ def _is_part(rows: Sequence[Row], top: float, bottom: float, left: float, right:
     return (
         all(left < word.left and word.right < right for word in words)
         and all(b - a < (1 + (top < a and b < bottom)) * _PADDING_EMS * rows[0][0].size for a, b in pairwise(heights))
-        and not any(map(_is_caption, rows))
+        and not any(map(is_caption, rows))
         and (len(rows) == 1 or len(cells_of(words, 0.4)) > 1 or 3 * sum(map(has_cells, rows)) >= 2 * len(rows))
     )
+
+
+def _has_columns(rows: Sequence[Row]) -> bool:
+    return any(map(has_cells, rows)) or (len(rows) > 1 and len(cells_of(sorted(chain(*rows)), 0.5)) > 1)
 
 
 def _goes_on(rows: Sequence[Row], y: float) -> bool:
     """Whether a row with several cells stands near a table's first or last rule."""
     return any(
-        has_cells(row) and not _is_caption(row) and abs(row[0].centre[1] - y) < 0.7 * _PADDING_EMS * row[0].size
+        has_cells(row) and not is_caption(row) and abs(row[0].centre[1] - y) < 0.7 * _PADDING_EMS * row[0].size
         for row in rows
     )
-
-
-def _is_caption(row: Row) -> bool:
-    return bool(CAPTION.match(" ".join(word.text.strip() for word in row[:2])))

@@ -35,7 +35,7 @@ _TABLE_GAP_EMS = 4.0
 PARAGRAPH_EMS = 1.7
 """Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
 _LIST_MARKER = re.compile(r"([^\w\s]|o|[(\[]?\w{1,3}[.)\]]|\d+(\.\d+)*\.|\[[ x]\]) ?")
-CAPTION = re.compile(r"(tab|fig|exhibit)\w*\.? (\w?[\d.:–-]+|[IVX]+\b[.:]?)|(source|note)s?:", re.IGNORECASE)
+_CAPTION = re.compile(r"(tab|fig|exhibit)\w*\.? (\w?[\d.:–-]+|[IVX]+\b[.:]?)|(source|note)s?:", re.IGNORECASE)
 
 
 class SpacedRows:
@@ -66,21 +66,43 @@ class SpacedRows:
         if start not in self._extents:
             return None
         _, body, end = self._extents[start]
-        table = None
-        if found := start < body and self._placed(self.cells[body:end], ()):
-            table = with_header(replace(found, has_header=False), self.cells[start:body], self._levels, self._is_loose)
         is_doubtful = False
-        if not (table and found):
-            if not (found := self._placed(self.cells[start:end], earlier)):
-                return None
-            table = found.read()
+        if headed := self._headed(start, body, end, is_ruled=True):
+            table, found = headed
+        elif not (found := self._placed(self.cells[start:end], earlier)):
+            return None
+        elif looks_misread((table := found.read()).rows) and (headed := self._headed_by_text(start, end)):
+            table, found = headed
+        else:
             is_headless = any(map(is_value, table.rows[0][1:])) and found.columns is not earlier
             is_doubtful = body > start + 1 or (is_headless and len(found.columns) > 2)
             is_next = any(each.end == start for each in self._extents.values()) and self.pitches[start] < 3
             is_doubtful |= is_next and len(earlier) == len(found.columns)  # one table may have been cut in two
         is_doubtful |= self._has_stray_row(start, end, found.columns) or self._has_parted_rules(table, found.columns)
         is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2) or looks_misread(table.rows)
+        if is_doubtful and body == start and found.is_scattered():
+            return None
         return replace(table, is_doubtful=is_doubtful), found.columns, end
+
+    def _headed(self, start: int, body: int, end: int, *, is_ruled: bool) -> tuple[TableText, PageTable] | None:
+        if not (found := start < body and self._placed(self.cells[body:end], ())):
+            return None
+        found, lines = replace(found, has_header=False), self.cells[start:body]
+        table = with_header(found, lines, self._levels, self._uprights, self._is_loose, is_ruled=is_ruled)
+        return (table, found) if table else None
+
+    def _headed_by_text(self, start: int, end: int) -> tuple[TableText, PageTable] | None:
+        """Read the lines above the first values as one header, unless the last may be a row or a section's name."""
+        texts = [[*map(self._text, row)] for row in self.cells[start:end]]
+        count = next((at for at, row in enumerate(texts) if any(map(is_value, row))), 0)
+        if not (1 < count <= 3 and sum(map(has_values, texts)) > max(1, (end - start - count) / 2)):
+            return None
+        headed = self._headed(start, start + count, end, is_ruled=False)
+        if not headed or headed[0].is_doubtful or looks_misread(headed[0].rows):
+            return None
+        columns, last = headed[1].columns, self.cells[start + count - 1]
+        has_label, has_groups = last[0][0].left < columns[0][1], len(set(texts[0])) < len(columns) - 1
+        return headed if len(last) - has_label == len(columns) - 1 and (has_groups or not has_label) else None
 
     def _has_stray_row(self, start: int, end: int, columns: Sequence[Span]) -> bool:
         """Whether the row above or below a table may belong to it: it has several cells, or stands above the values."""
@@ -133,8 +155,8 @@ class SpacedRows:
             return [row]
         cells = split(row, lambda before, after: gap_ems(before, after) > least)
         is_list_item = len(cells) == 2 and len(cells[0]) == 1 and max(gaps) < 3 and _LIST_MARKER.fullmatch(row[0].text)
-        is_caption = len(cells) == 2 and len(cells[1]) > 3 and CAPTION.fullmatch(self._text(cells[0]))
-        return [row] if is_list_item or is_caption else cells
+        is_named = len(cells) == 2 and len(cells[1]) > 3 and _CAPTION.fullmatch(self._text(cells[0]))
+        return [row] if is_list_item or is_named else cells
 
     def _is_loose(self, before: Word, after: Word) -> bool:
         """Whether a gap is wider than a space, as between the cells of a tight table."""
@@ -179,6 +201,8 @@ class SpacedRows:
                 cell, *others = rows[index]
                 if pitches[index] > _TABLE_GAP_EMS or not (others or fits(cell, last)):
                     break
+                if index == first + 1 and not others and pitches[index] > PARAGRAPH_EMS and is_caption(cell):
+                    break  # the row above is the head of the page
                 is_set_off = pitches[index] > max(PARAGRAPH_EMS, 1.3 * pitches[index - 1] * (index > first + 1))
                 if is_set_off and self._begins_another(rows[first:index], rows[index]):
                     break
@@ -220,6 +244,10 @@ def _with_signs_moved(row: Row) -> Row:
     return moved
 
 
+def is_caption(row: Row) -> bool:
+    return bool(_CAPTION.match(" ".join(word.text.strip() for word in row[:2])))
+
+
 def has_cells(row: Row) -> bool:
     cells = cells_of(row)
     is_list_item = (
@@ -237,7 +265,8 @@ def _is_sentence(row: Row, gaps: Sequence[float]) -> bool:
     if len(gaps) < 3 or max(gaps) > 2.5:
         return False
     if max(gaps) < 1.1 * min(gaps):
-        return 2 * sum(word.text[0].isalpha() for word in row) > len(row)
+        is_header = min(gaps) > CELL_GAP_EMS and not any(word.text[0].islower() for word in row)  # as LaTeX pads cells
+        return not is_header and 2 * sum(word.text[0].isalpha() for word in row) > len(row)
     return (
         len(gaps) >= 5 and max(gaps) < 2.5 * median(gaps) and 2 * sum(word.text[0].islower() for word in row) > len(row)
     )

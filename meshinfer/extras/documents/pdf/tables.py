@@ -9,7 +9,7 @@ from itertools import chain, groupby, pairwise
 from math import inf
 from statistics import median_high
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER
+from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values
 from meshinfer.extras.documents.pdf.words import (
     HALF_LINE_EMS,
     UNORDERED,
@@ -42,6 +42,12 @@ def span_of(cell: Row) -> Span:
 def overlapped(cell: Row, columns: Sequence[Span]) -> list[int]:
     left, right = span_of(cell)
     return [index for index, (begin, end) in enumerate(columns) if begin < right and left < end]
+
+
+def is_flush(span: Span, other: Span, points: float = _ALIGNED_POINTS) -> bool:
+    """Whether their left edges, their right edges or their centres are aligned."""
+    left, right = span[0] - other[0], span[1] - other[1]
+    return min(abs(left), abs(right), abs(left + right)) < points
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,8 +107,19 @@ class PageTable:
         rows = [[" ".join(map(self.text, filter(None, cell))) for cell in zip(*lines, strict=True)] for lines in groups]
         is_doubtful = any(self._is_mixed(cell, line) for line in self.lines for cell in line if cell)
         body = groups[self.has_header :]
-        is_doubtful |= self._has_inner_header() or self._has_close_rows(body) or any(map(self._may_be_rows, body))
+        is_doubtful |= self._has_inner_header(body) or self._has_close_rows(body) or any(map(self._may_be_rows, body))
         return TableText(rows, [word for line in self.lines for word in chain(*line)], is_doubtful and len(rows) > 2)
+
+    def is_scattered(self) -> bool:
+        """Whether it is rather a formula or a diagram: it has no rules and few values, and most cells align with none."""
+        lines = [line for line in self.lines if sum(map(bool, line)) > 1]
+        top, bottom = (max(self.lines[at])[0].baseline for at in (0, -1))
+        if any(top < rule < bottom for rule in self.rules) or sum(map(all, lines)) > 1:
+            return False
+        columns = [[*map(span_of, filter(None, cells))] for cells in zip(*lines, strict=True)]
+        flush = sum(is_flush(*pair) for column in columns for pair in pairwise(column))
+        with_values = sum(has_values([*map(self.text, filter(None, line))]) for line in lines)
+        return with_values < 3 and 4 * flush < sum(map(len, columns))
 
     def _is_mixed(self, cell: Row, line: _Line) -> bool:
         """Whether a cell may hold parts of its neighbours."""
@@ -115,10 +132,10 @@ class PageTable:
     def _bands(self) -> list[list[_Line]]:
         return [[*band] for _, band in groupby(self.lines, lambda line: bisect_left(self.rules, max(line)[0].baseline))]
 
-    def _has_inner_header(self) -> bool:
+    def _has_inner_header(self, rows: Sequence[Sequence[_Line]]) -> bool:
         """Whether rules set names off between two runs of rows, which may be two tables."""
         bands = self._bands()
-        return any(
+        return len(rows) > len(bands) and any(
             len(band) <= 3 < min(sum(map(all, above)), sum(map(all, below)))
             and all(band[0][1:])
             and not any(NUMBER.fullmatch(self.text(cell)) for cell in band[0][1:])
@@ -202,7 +219,15 @@ class PageTable:
         """Whether the lines between two rules have no sign of several rows."""
         cells = [[*filter(None, cell)] for cell in zip(*lines, strict=True)]
         is_heading = len(lines) > 1 and not any(lines[0][1:]) and not self._is_wrapped(cells[0], self.columns[0])
-        return not is_heading and all(map(self._has_one_number, cells)) and any(len(cell) == 1 for cell in cells)
+        has_one_entry = any(len(cell) == 1 for cell in cells) or all(
+            map(self._is_prose, cells, self.columns, strict=True)
+        )
+        return not is_heading and all(map(self._has_one_number, cells)) and has_one_entry
+
+    def _is_prose(self, lines: Sequence[Row], column: Span) -> bool:
+        """Whether a cell's lines follow each other closely, and most run on from a full one."""
+        full = [self._is_wrapped(pair, column) and len(pair[0]) > 2 for pair in pairwise(lines)]
+        return 2 * sum(full) >= len(full) and all(pitch_ems(*pair) < _WRAP_EMS for pair in pairwise(lines))
 
     def _continues(self, above: Sequence[_Line], line: _Line) -> bool:
         """Whether a line goes on with a row's first cell, its last, or all. The content stream does not show that."""
@@ -353,11 +378,7 @@ def _is_aligned(line: _Line, columns: Sequence[Span]) -> bool:
     found = [overlapped(cell, columns) for cell in line]
     if any(len(each) != 1 for each in found) or len({each[0] for each in found}) < len(found):
         return False
-    shifts = (
-        (left - columns[at][0], right - columns[at][1])
-        for (left, right), (at,) in zip(map(span_of, line), found, strict=True)
-    )
-    return all(min(abs(a), abs(b), abs(a + b)) < _ALIGNED_POINTS for a, b in shifts)
+    return all(is_flush(span_of(cell), columns[at]) for cell, (at,) in zip(line, found, strict=True))
 
 
 def _placed(line: _Line, columns: Sequence[Span], is_loose: _IsBorder) -> _Line:
