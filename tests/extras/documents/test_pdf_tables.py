@@ -48,6 +48,11 @@ def uprights(bottom: float, top: float, *xs: float) -> str:
     return "".join(f"{x} {bottom} m {x} {top} l S " for x in xs)
 
 
+FORM = (("", "Sales", "Costs"), ("North", "", ""), ("South", "", ""), ("East", "", ""))
+HALF_FILLED = (*SHOPS[:2], *FORM[2:])
+OWNERS = (("Town", "Shop", "Owner"), *(("Bonn", "north", "al"), ("", "south", "bo")) * 4)
+STEPS = (("Step", "Kind", "Result"), ("one", "short", "head"), ("two", "long", "tail"), ("six", "wide", "none"))
+NOTES = (("Key", "Use"), ("Size", "Bytes"), ("Name", "Text"), ("Kind", "Code"))
 GROUPS = cells(YEARS) + at(200, 720, "May") + at(400, 720, "June")
 RIGHT: dict[str, tuple[str, _Rows]] = {
     "two frames": (cells(BOTH) + "45 635 150 80 re S 245 635 150 80 re S", (*STAFF, *STOCK)),
@@ -223,6 +228,62 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         cells([row[:2] for row in SHOPS]) + levels(175, 260, 684, 664, 644),
         [row[:2] for row in SHOPS],
     ),
+    "a blank form in a grid": (
+        cells([row[:2] for row in FORM]) + levels(45, 245, *range(635, 716, 20)) + uprights(635, 715, 45, 145, 245),
+        [row[:2] for row in FORM],
+    ),
+    "a blank form with a rule below each row": (cells(FORM) + levels(45, 300, *range(635, 716, 20)), FORM),
+    "a blank form with three rules": (cells(FORM) + levels(45, 300, 715, 695, 635), FORM),
+    "a half filled form": (cells(HALF_FILLED) + levels(45, 300, *range(635, 716, 20)), HALF_FILLED),
+    "centred names of sections": (
+        cells([SHOPS[0], ("", "Panel A"), *SHOPS[1:3], ("", "Panel B"), SHOPS[3]]),
+        (SHOPS[0], ("Panel A", "", ""), *SHOPS[1:3], ("Panel B", "", ""), SHOPS[3]),
+    ),
+    "a section's name across two columns": (
+        cells([*STAFF[:2], (), *STAFF[2:]], (50, 120)) + at(68, 660, "Part timers"),
+        (*STAFF[:2], ("Part timers", ""), *STAFF[2:]),
+    ),
+    "a rule inside a header": (
+        cells([("Bytes", "Clocks", "Clocks"), ("copied", "before", "after"), ("4", "68", "77"), ("10", "41", "42")])
+        + levels(45, 345, *range(635, 716, 20))
+        + uprights(635, 715, 45, 145, 245, 345),
+        (("Bytes copied", "Clocks before", "Clocks after"), ("4", "68", "77"), ("10", "41", "42")),
+    ),
+    "units below the header's rule": (
+        cells([SHOPS[0], ("", "euros", "pounds"), *SHOPS[1:]]) + levels(45, 300, 715, 695, 615),
+        (("", "Sales euros", "Costs pounds"), *SHOPS[1:]),
+    ),
+    "a rule between groups and their columns": (GROUPS + levels(45, 480, 735, 715, 695, 655), NESTED),
+    "a second unit in brackets": (
+        cells([SHOPS[0], ("North", "9", "7"), ("side", "(3)", "(2)"), *SHOPS[2:]])
+        + levels(45, 345, 715, 695, 655, 635, 615)
+        + uprights(615, 715, 45, 145, 245, 345),
+        (SHOPS[0], ("North side", "9 (3)", "7 (2)"), *SHOPS[2:]),
+    ),
+    "negative amounts in brackets": (
+        cells([SHOPS[0], ("North", "9", "7"), ("West", "(3)", "(2)"), *SHOPS[2:]])
+        + levels(45, 345, 715, 695, 655, 635, 615)
+        + uprights(615, 715, 45, 145, 245, 345),
+        (SHOPS[0], ("North", "9", "7"), ("West", "(3)", "(2)"), *SHOPS[2:]),
+    ),
+    "rows of words in one drawn band": (
+        cells(STEPS) + levels(45, 345, 715, 695, 635) + uprights(635, 715, 45, 145, 245, 345),
+        STEPS,
+    ),
+    "no rule below a last row with two paragraphs": (
+        cells([*NOTES, ("Date", "Day"), (), ("", "Or week")], ys=(700, 680, 660, 640, 620, 608, 596))
+        + levels(45, 300, 695, 675, 655, 635),
+        (*NOTES, ("Date", "Day Or week")),
+    ),
+    "a shaded header of two lines": (
+        ".8 g 45 695 255 35 re f 0 g "
+        + cells([("Shop", "Net", "Fixed"), ("Name", "Sales", "Costs"), *SHOPS[1:]], ys=(714, 700, 680, 660, 640)),
+        (("Shop Name", "Net Sales", "Fixed Costs"), *SHOPS[1:]),
+    ),
+    "a footnote's mark before an amount": (
+        cells(STAFF) + "BT /F 7 Tf 143 684 Td (2) Tj ET ",
+        (STAFF[0], ("Anna", "^2 12"), *STAFF[2:]),
+    ),
 }
 NO_TABLES = {
     "a chart": cells([["40"], ["30"], ["20"], ["10"]], ys=(500, 470, 440, 410))
@@ -235,6 +296,10 @@ NO_TABLES = {
     + at(111, 492, "2")
     + at(150, 492, "d")
     + at(300, 500, "e"),
+    "a listing": cells(
+        [("1", "if a {"), ("2", "", "b = 1;"), ("3", "", "c = 2;"), ("4", "}")], (50, 80, 130), range(500, 0, -20)
+    ),
+    "numbered headings": cells([("4", "Results"), ("4.1", "Details")], (50, 85), (500, 480)),
 }
 UNCLEAR = {
     "two wrapped names": cells(
@@ -264,7 +329,15 @@ UNCLEAR = {
     "side by side": cells(BOTH),
     "left-aligned groups without rules": cells(YEARS) + at(150, 720, "May") + at(350, 720, "June"),
     "a name that is not set like the one below": cells(SHOPS) + at(135, 720, "Spring") + levels(45, 300, 735, 695, 635),
-    "a section's name above the values": cells([("Shop", "Sales", "Costs"), ("", "Panel A"), *SHOPS[1:]]),
+    "a blank form without rules": cells([FORM[0], ("", "in May", "in June"), *FORM[1:]]),
+    "words that share labels between rules": cells(OWNERS) + levels(45, 300, 715, *range(535, 696, 40)),
+    "words that share labels, and empty cells": cells([OWNERS[0], *(("Bonn", "North", "Al"), ("", "South")) * 4])
+    + levels(45, 300, 715, *range(535, 696, 40)),
+    "words that share labels in a grid": cells(OWNERS)
+    + levels(45, 345, 715, *range(535, 696, 40))
+    + uprights(535, 715, 45, 145, 245, 345),
+    "values that are far from their header": cells([NESTED[0], *YEARS[1:]], ys=(700, 600, 500)),
+    "a name in two parts": cells([("Shop", "Sales", "made"), *(row[:2] for row in SHOPS[1:])], (50, 150, 191)),
     "a row of words above the values": cells([SHOPS[0], ("Plan", "none", "none"), *SHOPS[1:]]),
     "clipped cell": cells(DONORS, (50, 120)) + levels(45, 245, *range(615, 716, 20)) + uprights(615, 715, 45, 118, 245),
     "one value beside two lines": cells(

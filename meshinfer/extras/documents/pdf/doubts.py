@@ -10,6 +10,7 @@ _Rows = Sequence[Sequence[str]]
 
 NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3}|[a-z]{1,2})?")
 _YEAR = re.compile(r"\W*(19|20)\d\d(\W.*)?")
+_WORDS = re.compile(r"[^\W\d]{3}|[^\W\d]{2} |%\)|^%$")
 _FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
 
 
@@ -39,22 +40,48 @@ def has_values(cells: Sequence[str]) -> bool:
     return 2 * sum(map(is_value, filled)) > len(filled)
 
 
+def with_header_joined(rows: _Rows) -> _Rows:
+    """Join a line of words to the header, if each column has its own name, and numbers follow. It often has the units."""
+    if len(rows) < 4 or not all(rows[0][1:]) or has_values(rows[0]):
+        return rows
+    header, second, *body = rows
+    filled = [(cell, column) for cell, column in zip(second, zip(*body, strict=True), strict=True) if cell]
+    is_header = (
+        any(second[1:])
+        and (len(filled) > 1 or len(header) == 2)
+        and all(
+            _WORDS.search(cell) and _are_numbers(column) and not any(map(_WORDS.search, column))
+            for cell, column in filled
+        )
+        and (not second[0] or len({*second[1:]}) > 1)
+    )
+    return [[f"{a} {b}".strip() for a, b in zip(header, second, strict=True)], *body] if is_header else rows
+
+
+def _are_numbers(column: Sequence[str]) -> bool:
+    return 2 * sum(map(bool, map(NUMBER.fullmatch, column))) > sum(map(bool, column))
+
+
 def looks_misread(rows: _Rows) -> bool:
     """Whether a table's text shows a fault. Two rows are too few to tell, and are often a letter's head."""
     header, *body = rows
     if len(body) < 2 or (len(header) == 2 and all(len(row[0]) < 2 for row in rows)):  # the latter is a list
         return False
     columns = [[*filter(None, column)] for column in zip(*body, strict=True)]
-    are_numbers = [2 * sum(map(bool, map(NUMBER.fullmatch, column))) > len(column) for column in columns]
+    are_numbers = [*map(_are_numbers, columns)]
     names = [] if has_values(header) else header[1:]
     second = [cell for cell, is_number in zip(body[0][1:], are_numbers[1:], strict=True) if is_number and cell]
+    units = [row for row in body if not row[0] and sum(map(bool, map(_WORDS.search, row))) > 1]
+    if (len(units) > 1 and units[0] is body[0]) or any(row[1:] == body[0][1:] for row in body[1:]):
+        second = []  # units that change belong to the rows, and words that recur are values
+    is_lower_case = 2 * sum(all(row) and row[0][0].islower() and " " not in row[0] for row in body) > len(body)
     half = len(header) // 2
     return (
         (len(header) > 2 and (not all(names) or len(set(names)) < len(names)))  # a nested or shifted header
-        or (bool(second) and all(re.search(r"[^\W\d]{3}|%\)|^%$", cell) for cell in second))  # a second header
+        or (bool(second) and all(map(_WORDS.search, second)))  # a second header
         or (not body[0][0] and any(map(is_value, body[0])) and bool(columns[0]))  # a label in the middle of its rows
         or (half > 1 and are_numbers == [False, *[True] * (half - 1)] * 2)  # two tables side by side
-        or any(_is_rest_of(*pair, are_numbers) for pair in pairwise(rows))
+        or any(_is_rest_of(*pair, are_numbers) for pair in pairwise(rows) if not (is_lower_case and all(pair[1])))
     )
 
 

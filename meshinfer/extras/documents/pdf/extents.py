@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, pairwise
 from typing import NamedTuple
 
 from meshinfer.extras.documents.pdf.doubts import has_values, is_value
 from meshinfer.extras.documents.pdf.frames import Stretch
+from meshinfer.extras.documents.pdf.tables import is_flush, span_of
 from meshinfer.extras.documents.pdf.words import Row, pitch_ems, right_edge
 
 HEADER_LINES = 8
@@ -49,7 +51,10 @@ def extents_of(
             and any(len(row) > 1 for row in rows[top:body])
             and values_in(top, body) <= (len(rows[top - 1]) < 2 or top == 0)
             and not values_in(start, top)
-            and all(len(row) < most or len(row) < 3 for row in rows[start:top])
+            and not any(
+                len(row) >= most and (most > 2 or is_flush(span_of(row[1]), span_of(rows[top][-1])))
+                for row in rows[start:top]
+            )
             and not any(each.end > top and each.start < top - 1 for each in found[-3:])
         )
         otherwise = (above, first) if is_data and above < first else (start, start)
@@ -59,8 +64,21 @@ def extents_of(
         extent = Extent(*(otherwise if is_open else next(headers, otherwise)), end)
         while found and found[-1].end > extent.start:
             found.pop()
-        found.append(extent)
+        found.append(_with_inner_names(extent, cuts, rows, values_in))
     return found
+
+
+def _with_inner_names(
+    extent: Extent, cuts: Sequence[int], rows: Sequence[list[Row]], values_in: Callable[[int, int], int]
+) -> Extent:
+    """Extend a header to the next rule, if the first stands between the names of groups and those of their columns."""
+    start, body, end = extent
+    below = next((cut for cut in cuts if start < body < cut <= min(body + 2, end - 2)), 0)
+    if not below or values_in(start, below) or values_in(below, below + 2) < 2:
+        return extent
+    return (
+        Extent(start, below, end) if max(map(len, rows[start:body])) + 1 < max(map(len, rows[body:below])) else extent
+    )
 
 
 def _header_start(rows: Sequence[list[Row]], body: int, least: int) -> int:
@@ -80,7 +98,10 @@ def _cuts(rows: Sequence[list[Row]], start: int, end: int, levels: Sequence[Stre
     words = [word for row in rows[start:end] if len(row) > 1 for word in chain(*row)]
     left, right = min(words).left, right_edge(words)
     margin = 1.5 * words[0].size  # shorter rules stand below the names of groups
-    heights = [rule.at for rule in levels if rule.start < left + margin and right - margin < rule.end]
+    covered: dict[float, float] = defaultdict(float)  # a rule may have gaps between the columns
+    for rule in levels:
+        covered[rule.at] += max(0, min(rule.end, right - margin) - max(rule.start, left + margin))
+    heights = [at for at, length in covered.items() if length and length > 0.95 * (right - left - 2 * margin)]
     first = max(0, start - HEADER_LINES - 1)
     baselines = [row[0][0].baseline for row in rows[first : end + 1]]
     above = rows[first - 1][0][0].baseline if first else baselines[0] - 2 * margin

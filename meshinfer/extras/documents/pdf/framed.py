@@ -73,6 +73,8 @@ def _with_adjacent_rows(
     along = [word for word in words if xs[0] < word.centre[0] < xs[-1]]
     above = rows_of(word for word in along if ys[0] - 4 * word.size < word.centre[1] <= ys[0])[::-1]
     below = rows_of(word for word in along if ys[-1] <= word.centre[1] < ys[-1] + 4 * word.size)
+    if len(rows_of(filter(frame.holds, along))) < (3 if len(ys) == 2 else 2) and max(len(above), len(below)) > 1:
+        return frame, False  # it is a header or a stripe, and one row more would cut its table in two
     for rows, side in ((above, -1), (below, 1)):
         edge = ys[0] if side < 0 else ys[-1]
         for index, row in enumerate(rows[:2]):

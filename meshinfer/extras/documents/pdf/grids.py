@@ -10,9 +10,9 @@ from bisect import bisect
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, groupby, pairwise, product
+from itertools import chain, combinations, groupby, pairwise, product
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, is_value, looks_misread
+from meshinfer.extras.documents.pdf.doubts import NUMBER, is_value, looks_misread, with_header_joined
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch, TableFrame
 from meshinfer.extras.documents.pdf.tables import PageTable, TableText
 from meshinfer.extras.documents.pdf.words import (
@@ -158,21 +158,23 @@ class _Grid:
                     bands[band][column] = cell
         rows = [*bands.values()]
         full = [row for row in rows if len({*map(id, row.values())}) > 1]
+        is_blank_form = len(rows) > 2 and [self._columns[0] in row for row in rows] == [False, *[True] * len(rows[1:])]
         with_gaps = [cell for cell in self._cells if self._has_columns(cell)]
         merged = sum(len(self._spanned(cell)) > 1 for row in full[1:] for cell in row.values())
         if (
-            not full
+            not (full or is_blank_form)
             or 4 * len(self._cells) < len(rows) * len(self._columns)
             or 2 * merged > sum(map(len, full))
             or sum(len(cell.lines) for cell in with_gaps) > len(rows) / 2
         ):
             return None
         depth = self._header_depth(rows)
+        has_lists = any(_even_lines(row) > 2 for row in rows[depth:])
         found, is_doubtful = [self._header(rows[:depth])] if depth else [], bool(with_gaps)
         for band, row in [*bands.items()][depth:]:
-            if inner := self._rows_within(row, is_alone=len(rows) <= 3):
+            if inner := self._rows_within(row, is_alone=len(rows) <= 3, is_list=has_lists and _even_lines(row) > 1):
                 table = inner.read()
-                is_doubtful |= table.is_doubtful or looks_misread([*found[:1], *table.rows])
+                is_doubtful |= table.is_doubtful or looks_misread(with_header_joined([*found[:1], *table.rows]))
                 # One value beside several lines may belong to all of them.
                 is_doubtful |= len(rows) > 3 and any(map(self._is_one_number, [*row.values()][1:]))
                 labels = [
@@ -182,7 +184,7 @@ class _Grid:
                 found += ([a or b for a, b in zip(labels, each, strict=True)] for each in table.rows)
             else:
                 found.append([self._body_text(row.get(column), band, column) for column in self._columns])
-                is_doubtful |= self._may_be_rows(row)
+                is_doubtful |= self._may_be_rows(row) or self._may_share_label(row)
         words = [word for cell in self._cells for word in cell.words]
         is_doubtful |= any(map(self._overflows, self._cells)) or (depth > 0 and _has_two_rows(rows[0].values()))
         # Word leaves the names of bookmarks in cells, too small to see.
@@ -194,7 +196,11 @@ class _Grid:
         names = [name for name, _ in groupby(found[0]) if name[:1].isalpha()]
         is_doubtful |= len(names) >= 2 * len(set(names)) > 0
         borders = [self._borders[at] for at in self._columns]
-        return TableText(found, words, is_doubtful, borders) if len(found) > 1 or self._goes_on else None
+        return (
+            TableText(with_header_joined(found), words, is_doubtful, borders)
+            if len(found) > 1 or self._goes_on
+            else None
+        )
 
     def _is_tall(self, cell: _Cell) -> bool:
         return sum(band in cell.bands for band in self._bands) > 1
@@ -245,8 +251,11 @@ class _Grid:
         is_repeated = column != self._columns[0] and any(at in cell.bands for at in self._bands if at < band)
         return whole * (column == (under if len(under) == 1 else spanned)[0] and not is_repeated)
 
-    def _rows_within(self, row: dict[int, _Cell], *, is_alone: bool) -> PageTable | None:
-        """The lines of a band, if it holds several rows. `is_alone`: few rules run across the table."""
+    def _rows_within(self, row: dict[int, _Cell], *, is_alone: bool, is_list: bool = False) -> PageTable | None:
+        """The lines of a band, if it holds several rows.
+
+        `is_alone`: few rules run across the table. `is_list`: it and other bands have a row in each line.
+        """
         cells = [*{id(cell): cell for cell in row.values() if not self._is_tall(cell)}.values()]
         if len(cells) < 2 or any(
             self._is_tall(cell) and cell.columns[0] > cells[0].columns[0] for cell in row.values()
@@ -255,8 +264,13 @@ class _Grid:
         values = [sum(bool(NUMBER.fullmatch(self._text(line))) for line in cell.lines) for cell in cells]
         # Several rows may share their first cell. Another one then names each of them.
         names = {len(cell.lines) for count, cell in zip(values, cells, strict=True) if not count}
-        if any(self._text(line)[0] in "([±" for cell in cells for line in cell.lines[1:]):  # remarks on the first line
+        if any(map(self._has_remarks, cells[1:])):
             names.clear()
+            has_labels = any(self._text(line)[0].isupper() for line in cells[0].lines[1:])  # of negative amounts
+            if not (is_alone or has_labels) and all(
+                self._has_remarks(cell) or len(cell.lines) == 1 for cell in cells[1:]
+            ):
+                return None
         has_values = any(
             count > 1 and (2 * count > len(cell.lines) if len(cells[0].lines) > 1 else count in names)
             for count, cell in zip(values[1:], cells[1:], strict=True)
@@ -264,7 +278,7 @@ class _Grid:
         is_header = (
             min(cell.bands[0] for cell in row.values()) <= self._bands[0] and not is_alone and len(cells[0].lines) < 5
         )
-        if is_header or not (has_values or (is_alone and self._may_be_rows(row))):
+        if is_header or not (has_values or is_list or (is_alone and self._may_be_rows(row))):
             return None
         homes = {word: self._spanned(cell)[0] for cell in cells for word in cell.words}
         lines = [[[word for word in line if homes[word] == at] for at in self._columns] for line in rows_of(homes)]
@@ -273,10 +287,32 @@ class _Grid:
 
     def _may_be_rows(self, row: dict[int, _Cell]) -> bool:
         """Whether the first cell and another have several entries, and not one wrapped text."""
-        first, *others = (self._entries(cell) for cell in {id(cell): cell for cell in row.values()}.values())
+        first, *others = (
+            1 if self._has_remarks(cell) else self._entries(cell)
+            for cell in {id(cell): cell for cell in row.values()}.values()
+        )
         lines = [cell.lines for cell in row.values()]
         are_even = len({*map(len, lines)}) == 1 and not any(self._text(each)[0].islower() for each in chain(*lines))
         return (first > 1 and any(count > 1 for count in others)) or (are_even and len(lines) > 1 and len(lines[0]) > 2)
+
+    def _may_share_label(self, row: dict[int, _Cell]) -> bool:
+        """Whether two cells after the first are lists of one length, or a list and a text that are written in turns."""
+        _, *cells = {id(cell): cell for cell in row.values()}.values()
+        cells = [cell for cell in cells if len(cell.lines) > 1 and not self._has_remarks(cell)]
+        return any(
+            len(a.lines) == self._entries(a) == self._entries(b) == len(b.lines)
+            or (
+                a.lines[0][0].order < b.lines[0][0].order < a.lines[1][0].order
+                and (self._entries(a) > 1 or len(a.words) == len(a.lines))
+            )
+            for a, b in combinations(cells, 2)
+        )
+
+    def _has_remarks(self, cell: _Cell) -> bool:
+        """Whether the lines below a cell's first are remarks on it, such as its error or its value in another unit."""
+        return len(cell.lines) > 1 and all(
+            self._text(line)[0] in "([±" or self._text(above)[-1] == "," for above, line in pairwise(cell.lines)
+        )
 
     def _entries(self, cell: _Cell) -> int:
         """The number of lines that begin although the line above had room for their first word."""
@@ -304,6 +340,15 @@ class _Grid:
         return any(max(left - word.left, word.right - right) > 0.5 * word.size for word in cell.words) or any(
             map(has_overlap, cell.lines)
         )
+
+
+def _even_lines(row: dict[int, _Cell]) -> int:
+    """The number of a band's lines, if each has text in all of three or more cells, and is written before the next."""
+    lines = [cell.lines for cell in row.values()]
+    if len(lines) < 3 or len({*map(len, lines)}) > 1:
+        return 0
+    orders = [[word.order for word in chain(*line)] for line in zip(*lines, strict=True)]
+    return len(orders) * all(max(above) < min(line) for above, line in pairwise(orders))
 
 
 def _has_two_rows(cells: Iterable[_Cell]) -> bool:

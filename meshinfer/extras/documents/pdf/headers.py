@@ -35,7 +35,8 @@ def with_header(
     is_doubtful, lone = False, dict[int, Row]()
     for index, line in enumerate(lines):
         taken: set[int] = set()
-        groups = [_group(cell, line, inner, columns) or _walled(cell, line, walls, columns) for cell in line]
+        walls = walls if line is not lines[-1] else []
+        groups = [_walled(cell, line, walls, columns) or _group(cell, line, inner, columns) for cell in line]
         if not any(groups):
             skipped = int(_columns_for(line[0], columns) == [0])
             centred = _centred_groups(line[skipped:], [*chain(*lines[index + 1 :])], columns)
@@ -47,9 +48,9 @@ def with_header(
                     return None
                 taken.update(own)
                 is_doubtful |= len(own) > 1 and not group
-                if not group and (above := lone.get(own[0])):  # it may name a group, unless it is set as this line is
-                    is_doubtful |= not is_flush(span_of(above), span_of(piece), 0.6 * piece[0].size)
-                lone[own[0]] = [] if group else piece
+                for above in filter(None, map(lone.get, own)):  # it may name a group, unless it is set as this line is
+                    is_doubtful |= len(own) > 1 or not is_flush(span_of(above), span_of(piece), 0.6 * piece[0].size)
+                lone |= dict.fromkeys(own, [] if group else piece)
                 for at in own:
                     names[at].append(piece)
         if not (is_ruled or all(names[1:])):
@@ -74,17 +75,25 @@ def _group(cell: Row, line: Sequence[Row], rules: Sequence[Stretch], columns: Se
     along = along[len(along) % len(names) == 1 and along[0] == 0 :]  # the rows' labels belong to no group
     width, rest = divmod(len(along), len(names))
     group = along[names.index(cell) * width :][:width]
-    return group if not rest and set(overlapped(cell, columns)) <= set(group) else []
+    if rest or not group or not set(overlapped(cell, columns)) <= set(group):
+        return []
+    spans = (columns[group[0]][0], columns[group[-1]][1]), (rule.start, rule.end)
+    own, size = span_of(cell), cell[0].size
+    slack = 3 * size if rule.at < cell[0].baseline + 1.2 * size else 1  # another name may stand in between
+    return group * any(is_flush(own, span, slack) or abs(_middle(own) - _middle(span)) < size / 2 for span in spans)
 
 
 def _walled(cell: Row, line: Sequence[Row], walls: Sequence[Stretch], columns: Sequence[Span]) -> list[int]:
-    """The columns between the upright rules beside a name, if it is alone there, and further rules begin below it."""
+    """The columns between the upright rules beside a lone name, if it is centred or more rules begin below it."""
     xs = [rule.at for rule in walls if rule.start < cell[0].centre[1]]
-    left = max([columns[0][1], *(x for x in xs if x < cell[0].left)])
+    wall = max([-inf, *(x for x in xs if x < cell[0].left)])
+    left = max(columns[0][1], wall)
     right = min([inf, *(x for x in xs if x > cell[0].left)])
     is_alone = [each for each in line if left < each[0].left < right] == [cell]
     has_inner = any(left < rule.at < min(right, columns[-1][0]) for rule in walls)
-    return [at for at, column in enumerate(columns) if is_alone and has_inner and left < _middle(column) < right]
+    is_centred = abs(_middle((wall, right)) - _middle(span_of(cell))) < cell[0].size / 2
+    is_group = has_inner or (is_centred and any(len(overlapped(each, columns)) != 1 for each in line))
+    return [at for at, column in enumerate(columns) if is_alone and is_group and left < _middle(column) < right]
 
 
 def _centred_groups(line: Sequence[Row], below: Sequence[Row], columns: Sequence[Span]) -> list[list[int]]:

@@ -9,6 +9,7 @@ from operator import attrgetter
 
 from meshinfer.extras.documents.pdf.charts import charts
 from meshinfer.extras.documents.pdf.columns import regions_of
+from meshinfer.extras.documents.pdf.doubts import has_values
 from meshinfer.extras.documents.pdf.framed import framed_tables
 from meshinfer.extras.documents.pdf.frames import Rules, Stretch, stretches_of
 from meshinfer.extras.documents.pdf.right_to_left import is_right_to_left, logical
@@ -75,6 +76,8 @@ class PageWriter:
                 take(found.words, "\n".join(found.markdown()))
             else:
                 take(found, self._text_of(found, {}))
+        if shades:  # stripes and a shaded header set rows off as rules do
+            self._levels = stretches_of([*rules, *shades])[0]
         for found in ruled_tables([word for word in words if word not in taken], self._levels):
             take(found, rows_of(found))
         if self._tables:
@@ -117,6 +120,9 @@ class PageWriter:
                 yield from ("", *table.markdown())
                 is_after_table = True
                 continue
+            texts = [*map(self._text, spaced.cells[at])]
+            if len(texts) > 3 and texts[0][:3].isalpha() and has_values(texts):  # a row whose table was not found
+                self._tables.append(TableText([texts], rows[at], is_doubtful=True))
             if is_after_table or spaced.pitches[at] > paragraph_ems:
                 yield ""
             indent = round((rows[at][0].left - margin) / rows[at][0].size / max(0.5, spaced.space_ems))
@@ -125,7 +131,7 @@ class PageWriter:
 
     def _text(self, cell: Row) -> str:
         words = cell[::-1] if self._is_mirrored else cell
-        parts = [words[0].text]
+        parts = ["^" * _is_footnote_mark(*words[:2]) + words[0].text if len(words) > 1 else words[0].text]
         for before, word in pairwise(words):
             if word.left < before.right and before.left < word.right and _is_overprinted(before, word):
                 continue  # printed twice, to look bold
@@ -137,6 +143,12 @@ class PageWriter:
                     parts.append(" ")
             parts.append(word.text)
         return logical("".join(parts).strip(), is_on_right_to_left_page=self._is_mirrored)
+
+
+def _is_footnote_mark(word: Word, after: Word) -> bool:
+    """Whether small, raised digits stand before a number, of which they would seem to be a part."""
+    is_raised = word.baseline < after.baseline - 0.2 * after.size and word.size < 0.85 * after.size
+    return is_raised and word.text.strip().isdigit() and after.text[0].isdigit()
 
 
 def _is_overprinted(before: Word, word: Word) -> bool:

@@ -6,13 +6,14 @@ from bisect import bisect
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, groupby, pairwise
+from math import inf
 
 from meshinfer.extras.documents.pdf.columns import regions_of
 from meshinfer.extras.documents.pdf.doubts import has_values
 from meshinfer.extras.documents.pdf.extents import HEADER_LINES
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch
 from meshinfer.extras.documents.pdf.spaced import has_cells, is_caption
-from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, rows_of
+from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, pitch_ems, right_edge, rows_of
 
 _MOST_STACKS = 20
 """Number of a page's lengths of rules that are examined, longest first. Each takes a pass over the page's words."""
@@ -21,7 +22,7 @@ _PADDING_EMS = 2.5
 
 
 def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[list[Word]]:
-    """The words of each table. Without its closing rule, only the text can tell where one ends."""
+    """The words of each table. Unless rules stand between its rows, it needs a closing one."""
     stacks: dict[tuple[int, int], list[Stretch]] = defaultdict(list)
     for rule in levels:
         stacks[round(rule.start / SNAP_POINTS), round(rule.end / SNAP_POINTS)].append(rule)
@@ -33,28 +34,56 @@ def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[l
             if left < word.right and word.left < right:
                 placed[bisect(ys, word.centre[1])].append(word)
         bands = [*map(rows_of, placed)]
-        inner = [_is_part(rows, *edges, left, right) for rows, edges in zip(bands[1:], pairwise(ys), strict=False)]
-        for is_part, run in groupby(range(1, len(ys)), [False, *inner].__getitem__):
-            own = [at for at in run if is_part and _has_columns(bands[at])]
-            if not own or _goes_on([*chain(*bands[own[-1] + 1 :])][:1], ys[own[-1]]):
+        fits = {at: _fits(bands[at], ys[at - 1], ys[at], left, right) for at in range(1, len(ys))}
+        for is_part, run in groupby(fits, {at: fits[at] and not _is_prose(bands[at]) for at in fits}.get):
+            if not (own := [at for at in run if is_part and _has_columns(bands[at])]):
                 continue
             parts = bands[own[0] : own[-1] + 1]
+            border = _first_border([*chain(*parts)])
+            while (at := own[-1] + 1) < len(ys) and fits[at] and bands[at] and right_edge(chain(*bands[at])) < border:
+                own, parts = [*own, at], [*parts, bands[at]]  # rows that are left blank
+            if _goes_on([*chain(*bands[own[-1] + 1 :])][:1], ys[own[-1]]):
+                if len(own) < 3 or not (last := _open_row(bands[own[-1] + 1], border)):
+                    continue
+                parts.append(last)
             above = [*chain(*bands[: own[0]])][-2:]
             if _goes_on(above[-1:], ys[own[0] - 1]):  # a header without a rule above it
                 if len(own) < 3 or not bands[own[0] - 1] or _goes_on(above[:-1], above[-1][0].baseline):
                     continue
                 parts = [above[-1:], *parts]
-            if has_values([cell[0].text.strip() for cell in cells_of(parts[0][0])]):  # its header is elsewhere
+            if _has_values(parts[0][0]):  # its header is elsewhere
                 continue
             table = [*chain(*chain(*parts))]
             is_one = len(parts) > 3 or len([*regions_of(table)]) == 1
-            if len(parts) > 1 and len(parts[0]) <= HEADER_LINES and is_one:
+            is_headed = len(parts) > 1 and len(parts[0]) <= HEADER_LINES
+            is_list = len(parts) == 1 and 2 * sum(map(_has_values, parts[0])) > max(HEADER_LINES, len(parts[0]))
+            if is_one and (is_headed or is_list):
                 yield table
                 words = [*filterfalse(set(table).__contains__, words)]
 
 
-def _is_part(rows: Sequence[Row], top: float, bottom: float, left: float, right: float) -> bool:
-    """Whether the rows between two rules can belong to a table: they have columns, or are the name of a section."""
+def _has_values(row: Row) -> bool:
+    return has_values([cell[0].text.strip() for cell in cells_of(row)])
+
+
+def _first_border(rows: Sequence[Row]) -> float:
+    """Where the second column begins."""
+    return min((cells[1][0].left for cells in map(cells_of, rows) if len(cells) > 1), default=-inf)
+
+
+def _open_row(rows: Sequence[Row], border: float) -> list[Row]:
+    """The lines of a last row without a rule below it. They end at a wide gap, or where text crosses the `border`."""
+    found: list[Row] = []
+    for row in rows:
+        is_across = any(cell[0].left < border - row[0].size < border < right_edge(cell) for cell in cells_of(row, 0.36))
+        if is_across or is_caption(row) or (found and pitch_ems(found[-1], row) > _PADDING_EMS):
+            break
+        found.append(row)
+    return found if len(found) > 1 and not any(map(_has_values, found)) else []
+
+
+def _fits(rows: Sequence[Row], top: float, bottom: float, left: float, right: float) -> bool:
+    """Whether the rows between two rules fill the space between them, and have no caption."""
     if not rows:
         return bottom - top < 2 * SNAP_POINTS
     words = sorted(chain(*rows))
@@ -63,7 +92,15 @@ def _is_part(rows: Sequence[Row], top: float, bottom: float, left: float, right:
         all(left < word.left and word.right < right for word in words)
         and all(b - a < (1 + (top < a and b < bottom)) * _PADDING_EMS * rows[0][0].size for a, b in pairwise(heights))
         and not any(map(is_caption, rows))
-        and (len(rows) == 1 or len(cells_of(words, 0.4)) > 1 or 3 * sum(map(has_cells, rows)) >= 2 * len(rows))
+    )
+
+
+def _is_prose(rows: Sequence[Row]) -> bool:
+    """Whether several rows have no columns. One alone may be the name of a section."""
+    return (
+        len(rows) > 1
+        and len(cells_of(sorted(chain(*rows)), 0.4)) == 1
+        and 3 * sum(map(has_cells, rows)) < 2 * len(rows)
     )
 
 

@@ -11,11 +11,11 @@ from dataclasses import replace
 from itertools import chain, pairwise
 from statistics import median
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_value, looks_misread
+from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_value, looks_misread, with_header_joined
 from meshinfer.extras.documents.pdf.extents import extents_of
 from meshinfer.extras.documents.pdf.frames import Stretch
 from meshinfer.extras.documents.pdf.headers import with_header
-from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, free_spans, overlapped, span_of
+from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, free_spans, is_flush, overlapped, span_of
 from meshinfer.extras.documents.pdf.words import (
     CELL_GAP_EMS,
     HALF_LINE_EMS,
@@ -56,8 +56,8 @@ class SpacedRows:
         self.pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False)]
         self.space_ems = lower_quartile([gap for row in gaps for gap in row if gap < 0.7] or [0.25])
         self.cells = [*map(self._cells, rows, gaps, strict=False)]
-        is_whole = is_table and sum(len(row) > 1 for row in self.cells) > 1
-        ranges = [(0, len(rows))] if is_whole else self._table_ranges(self.cells, self.pitches)
+        self._is_whole = is_table and any(len(row) > 1 for row in self.cells)
+        ranges = [(0, len(rows))] if self._is_whole else self._table_ranges(self.cells, self.pitches)
         extents = extents_of(ranges, self.cells, levels, text)
         self._extents = {extent.start: extent for extent in extents}
 
@@ -78,11 +78,25 @@ class SpacedRows:
             is_doubtful = body > start + 1 or (is_headless and len(found.columns) > 2)
             is_next = any(each.end == start for each in self._extents.values()) and self.pitches[start] < 3
             is_doubtful |= is_next and len(earlier) == len(found.columns)  # one table may have been cut in two
+        table = replace(table, rows=with_header_joined(table.rows))
+        is_doubtful |= found.has_header and found.has_split_name()
         is_doubtful |= self._has_stray_row(start, end, found.columns) or self._has_parted_rules(table, found.columns)
         is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2) or looks_misread(table.rows)
-        if is_doubtful and body == start and found.is_scattered():
+        if (is_doubtful and body == start and found.is_scattered()) or self._are_headings(start, end):
             return None
+        is_doubtful |= self._has_labels_below(end, found.columns) and not any(map(has_values, table.rows))
         return replace(table, is_doubtful=is_doubtful), found.columns, end
+
+    def _has_labels_below(self, end: int, columns: Sequence[Span]) -> bool:
+        """Whether the next rows stand left of all columns, as those of a blank form do below its empty corner."""
+        labels = [row for row in self.cells[end : end + 2] if right_edge(row[-1]) < columns[0][0]]
+        return len(labels) == 2 and self.pitches[end] < _TABLE_GAP_EMS
+
+    def _are_headings(self, start: int, end: int) -> bool:
+        """Whether the few rows with cells begin with the numbered titles of a section and its first part."""
+        rows = [row for row in self.cells[start:end] if len(row) > 1]
+        numbers = [self._text(row[0]) for row in rows[:2] if len(row) == 2 and self._text(row[1])[0].isupper()]
+        return len(rows) < 4 and bool(re.fullmatch(r"([\d.]+?)\.? \1(\.\d)+\.?", " ".join(numbers)))
 
     def _headed(self, start: int, body: int, end: int, *, is_ruled: bool) -> tuple[TableText, PageTable] | None:
         if not (found := start < body and self._placed(self.cells[body:end], ())):
@@ -132,7 +146,8 @@ class SpacedRows:
         )
 
     def _placed(self, rows: Sequence[list[Row]], earlier: Sequence[Span]) -> PageTable | None:
-        if not (table := PageTable.of(rows, earlier, self._is_loose, self._text)):
+        is_sure = self._is_whole and len(rows) == len(self.cells)
+        if not (table := PageTable.of(rows, earlier, self._is_loose, self._text, is_sure=is_sure)):
             return None
         first, last = (sum(table.columns[at]) / 2 for at in (0, -1))
         return replace(table, rules=[rule.at for rule in self._levels if rule.start < first and last < rule.end])
@@ -199,10 +214,14 @@ class SpacedRows:
             last, end = model, first + 1
             for index in range(first + 1, len(rows)):
                 cell, *others = rows[index]
-                if pitches[index] > _TABLE_GAP_EMS or not (others or fits(cell, last)):
+                is_near = index + 1 < len(rows) and max(pitches[index : index + 2]) < PARAGRAPH_EMS
+                is_section = is_near and not others and _is_between(cell, last, rows[index + 1])
+                if pitches[index] > _TABLE_GAP_EMS or not (others or is_section or fits(cell, last)):
                     break
                 if index == first + 1 and not others and pitches[index] > PARAGRAPH_EMS and is_caption(cell):
                     break  # the row above is the head of the page
+                if end == first + 1 and min(each[0].size for each in model) > 1.8 * cell[0].size:
+                    break  # the row above has the titles of a letter's head
                 is_set_off = pitches[index] > max(PARAGRAPH_EMS, 1.3 * pitches[index - 1] * (index > first + 1))
                 if is_set_off and self._begins_another(rows[first:index], rows[index]):
                     break
@@ -218,6 +237,16 @@ class SpacedRows:
                     end = index + 1
             is_name = start > taken and len(model) == 2 and pitches[start] < 1.8 * PARAGRAPH_EMS
             yield start - (is_name and _is_above_values(rows[start - 1][0], rows[start:end])), end
+
+
+def _is_between(cell: Row, above: Sequence[Row], below: Sequence[Row]) -> bool:
+    """Whether a lone cell is a short, indented name between two rows with the same columns."""
+    is_name = len(cell) < 5 and cell[0].left > above[0][0].left + cell[0].size and not is_caption(cell)
+    return (
+        is_name
+        and len(below) == len(above)
+        and all(is_flush(span_of(a), span_of(b)) for a, b in zip(above, below, strict=True))
+    )
 
 
 def _is_in_step(cell: Row, above: Row, pitch_above: float, pitch: float) -> bool:

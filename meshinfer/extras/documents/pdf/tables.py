@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -33,6 +34,8 @@ _ALIGNED_POINTS = 1.0
 _WRAP_EMS = 1.8
 """Lines that are further apart are not one wrapped cell. A line spacing of 1.5 gives 1.73."""
 _HEADER_LINES = 5
+_NOTATION = re.compile(r"[;{}]$|^[^=]{1,30} = ")
+"""The end of a statement, or an equation."""
 
 
 def span_of(cell: Row) -> Span:
@@ -82,7 +85,13 @@ class PageTable:
 
     @classmethod
     def of(
-        cls, lines: Sequence[_Line], earlier: Sequence[Span], is_loose: _IsBorder, text: Callable[[Row], str]
+        cls,
+        lines: Sequence[_Line],
+        earlier: Sequence[Span],
+        is_loose: _IsBorder,
+        text: Callable[[Row], str],
+        *,
+        is_sure: bool,
     ) -> PageTable | None:
         """Place the cells of these lines. None if only one line has several, and continues no table.
 
@@ -91,12 +100,13 @@ class PageTable:
             earlier: the columns of the table before. After a page break, they may be all that tells debit from credit.
             is_loose: whether a gap is wider than a space.
             text: writes the words of a cell.
+            is_sure: rules show that it is a table, so one line with several cells is enough.
         """
         has_several = sum(len(line) > 1 for line in lines) > 1
         lines = _split_at_corridors(lines, is_loose)
         if len(earlier) > 2 and all(_is_aligned(line, earlier) for line in lines):
             columns = earlier
-        elif has_several:
+        elif has_several or is_sure:
             columns = _with_headers_joined(_columns_of(lines), lines, text)
         else:
             return None
@@ -104,30 +114,56 @@ class PageTable:
 
     def read(self) -> TableText:
         groups = self._with_descriptions_joined(_with_centred_joined(self._rows()))
+        for at in range(self.has_header, len(groups) - 1):
+            if self._is_section(groups[at]):
+                groups[at] = [sorted(groups[at][0], key=len, reverse=True)]  # its name moves to the first column
         rows = [[" ".join(map(self.text, filter(None, cell))) for cell in zip(*lines, strict=True)] for lines in groups]
-        is_doubtful = any(self._is_mixed(cell, line) for line in self.lines for cell in line if cell)
+        is_doubtful = any(self._is_mixed(cell, line) for line in chain(*groups) for cell in line if cell)
         body = groups[self.has_header :]
         is_doubtful |= self._has_inner_header(body) or self._has_close_rows(body) or any(map(self._may_be_rows, body))
         return TableText(rows, [word for line in self.lines for word in chain(*line)], is_doubtful and len(rows) > 2)
 
     def is_scattered(self) -> bool:
-        """Whether it is rather a formula or a diagram: it has no rules and few values, and most cells align with none."""
+        """Whether it is rather code, a formula or a diagram: it has no rules and few values, and signs or unaligned cells."""
         lines = [line for line in self.lines if sum(map(bool, line)) > 1]
         top, bottom = (max(self.lines[at])[0].baseline for at in (0, -1))
-        if any(top < rule < bottom for rule in self.rules) or sum(map(all, lines)) > 1:
+        if any(top < rule < bottom for rule in self.rules):
             return False
         columns = [[*map(span_of, filter(None, cells))] for cells in zip(*lines, strict=True)]
         flush = sum(is_flush(*pair) for column in columns for pair in pairwise(column))
         with_values = sum(has_values([*map(self.text, filter(None, line))]) for line in lines)
-        return with_values < 3 and 4 * flush < sum(map(len, columns))
+        with_signs = sum(bool(_NOTATION.search(self.text([*chain(*line)]))) for line in self.lines)
+        is_unaligned = sum(map(all, lines)) < 2 and 4 * flush < sum(map(len, columns))
+        return with_values < 3 and (is_unaligned or 2 * with_signs > len(self.lines))
+
+    def has_split_name(self) -> bool:
+        """Whether an empty column's name is so near to the one before that it may be its end."""
+        header, *body = self.lines
+        return any(
+            before and name and gap_ems(before[-1], name[0]) < 1.2 and not any(line[at] for line in body)
+            for at, (before, name) in enumerate(pairwise(header), 1)
+        )
 
     def _is_mixed(self, cell: Row, line: _Line) -> bool:
         """Whether a cell may hold parts of its neighbours."""
-        has_two_numbers = any(
-            gap_ems(a, b) > 0.45 and NUMBER.fullmatch(a.text) and NUMBER.fullmatch(b.text) for a, b in pairwise(cell)
-        )
+        apart = [(a.text, b.text) for a, b in pairwise(cell) if gap_ems(a, b) > 0.45 and a.text.rstrip()[-1:] != ":"]
+        has_two_numbers = any(all(map(NUMBER.fullmatch, pair)) for pair in apart)
         spans_columns = len(overlapped(cell, self.columns)) > 1 and any(line[1:])
         return has_two_numbers or spans_columns or has_overlap(cell) or len(cells_of(cell, 2)) > 1
+
+    def _is_section(self, lines: Sequence[_Line]) -> bool:
+        """Whether a row is only a name that is centred across the table, and is not set like the entries of its column."""
+        cells = [(at, cell) for line in lines for at, cell in enumerate(line) if cell]
+        if len(cells) > 1:
+            return False
+        ((at, cell),) = cells
+        middles = [self.columns[first][0] + self.columns[-1][1] for first in (0, min(1, at))]  # with labels or without
+        is_centred = any(abs(sum(span_of(cell)) - each) < 3 * cell[0].size for each in middles)
+        if not (is_centred and self.text(cell)[0].isupper()):
+            return False
+        entries = [line[at] for line in self.lines[self.has_header :] if line[at] and sum(map(bool, line)) > 1]
+        are_numbers = 2 * sum(bool(NUMBER.fullmatch(self.text(each))) for each in entries) > len(entries)
+        return len(entries) > 1 and (are_numbers or not any(is_flush(span_of(cell), span_of(each)) for each in entries))
 
     def _bands(self) -> list[list[_Line]]:
         return [[*band] for _, band in groupby(self.lines, lambda line: bisect_left(self.rules, max(line)[0].baseline))]
@@ -222,7 +258,17 @@ class PageTable:
         has_one_entry = any(len(cell) == 1 for cell in cells) or all(
             map(self._is_prose, cells, self.columns, strict=True)
         )
-        return not is_heading and all(map(self._has_one_number, cells)) and has_one_entry
+        is_header = self.has_header and lines[0] is self.lines[0]
+        has_rows = not is_header and any(map(self._begins_row, lines, lines[1:], strict=False))
+        return not (is_heading or has_rows) and all(map(self._has_one_number, cells)) and has_one_entry
+
+    def _begins_row(self, above: _Line, line: _Line) -> bool:
+        """Whether a line is written after all of the one above, and an inner cell does not run on from there."""
+        is_later = min(word.order for word in chain(*line)) > max(word.order for word in chain(*above))
+        return is_later and any(
+            cell and not (before and self.text(cell)[0].islower() and self._is_prose([before, cell], column))
+            for before, cell, column in zip(above[1:-1], line[1:-1], self.columns[1:-1], strict=True)
+        )
 
     def _is_prose(self, lines: Sequence[Row], column: Span) -> bool:
         """Whether a cell's lines follow each other closely, and most run on from a full one."""
@@ -232,7 +278,10 @@ class PageTable:
     def _continues(self, above: Sequence[_Line], line: _Line) -> bool:
         """Whether a line goes on with a row's first cell, its last, or all. The content stream does not show that."""
         if line[0] and not any(above[-1][1:]) and self.text(line[0])[0].islower():
-            return self._is_wrapped([above[-1][0], line[0]], self.columns[0])
+            label = above[-1][0]
+            is_name = len(above) == len(label) == 1 and self.text(label)[0].islower()
+            is_section = len(overlapped(label, self.columns)) > 1
+            return not (is_name or is_section) and self._is_wrapped([label, line[0]], self.columns[0])
         if all(line) and all(above[-1]) and all(self.text(cell)[0].islower() for cell in line):
             pairs = zip(above[-1], line, strict=True)
             is_named = bool(above[0][0]) and self.text(above[0][0])[0].isupper()
@@ -358,7 +407,9 @@ def _with_headers_joined(columns: list[Span], lines: Sequence[_Line], text: Call
         return [
             other
             for other in (at - 1, at + 1)
-            if 0 <= other < len(columns) and min(filled[other], default=0) > filled[at][-1]
+            if 0 <= other < len(columns)
+            and min(filled[other], default=0) > filled[at][-1]
+            and any(len(lines[index]) > 1 for index in filled[other])  # a blank form has only labels
         ]
 
     headers = [*filter(neighbours, headers)]
@@ -389,7 +440,9 @@ def _placed(line: _Line, columns: Sequence[Span], is_loose: _IsBorder) -> _Line:
 
     placed: _Line = [[] for _ in columns]
     for cell in line:
-        for piece in split(cell, is_border) if len(overlapped(cell, columns)) > 1 else [cell]:
+        pieces = split(cell, is_border) if len(overlapped(cell, columns)) > 1 else [cell]
+        is_heading = len(line) == 1 and len(split(cell, is_loose)) == 1 and 2 * len(pieces) < len(columns)
+        for piece in [cell] if is_heading else pieces:
             placed[_column_for(piece, columns)] += piece
     return placed
 

@@ -90,6 +90,8 @@ def cells_of(row: Row, least_ems: float = CELL_GAP_EMS) -> list[Row]:
 def has_overlap(row: Row) -> bool:
     """Whether two different words are printed over each other."""
     return any(
-        gap_ems(a, b) < -0.3 and b.text.strip() not in a.text and min(len(a.text), len(b.text)) > 1
+        gap_ems(a, b) < -0.3
+        and b.text.strip() not in a.text
+        and min(len(a.text.strip(" ^_")), len(b.text.strip(" ^_"))) > 1
         for a, b in pairwise(row)
     )
