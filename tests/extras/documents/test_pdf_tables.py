@@ -275,6 +275,10 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         + levels(45, 300, 695, 675, 655, 635),
         (*NOTES, ("Date", "Day Or week")),
     ),
+    "a note above the page's last rule": (
+        cells(SHOPS) + at(50, 600, "See notes") + at(50, 570, "page 17") + levels(45, 300, 715, 695, 560),
+        SHOPS,
+    ),
     "a shaded header of two lines": (
         ".8 g 45 695 255 35 re f 0 g "
         + cells([("Shop", "Net", "Fixed"), ("Name", "Sales", "Costs"), *SHOPS[1:]], ys=(714, 700, 680, 660, 640)),

@@ -109,9 +109,9 @@ def _are_columns(first: Sequence[Word], second: Sequence[Word]) -> bool:
     early, late = sorted((sorted(word.order for word in side) for side in (first, second)), key=median)
     if early[len(early) * 9 // 10] > late[len(late) // 10]:  # a tenth may be headers and footers
         return False
-    shared_rows = sum(any(abs(row[0].baseline - other[0].baseline) < 0.5 for other in sides[1]) for row in sides[0])
+    shared_rows = sum(map(len, sides)) - len(rows_of([*first, *second]))
     shorter = min(map(len, sides))
-    if shorter >= 3 and 2 * shared_rows < shorter and all(_terms_per_row(side) >= 1 for side in sides):
+    if shorter >= 5 and 2 * shared_rows < shorter and all(_terms_per_row(side) >= 1 for side in sides):
         return True  # unrelated text side by side, such as a sidebar
     if any(len(side) >= max(_LONG_ROWS, 3 * shorter) and _is_prose(side) for side in sides):
         return True  # notes in the margin

@@ -9,7 +9,7 @@ from itertools import chain, filterfalse, groupby, pairwise
 from math import inf
 
 from meshinfer.extras.documents.pdf.columns import regions_of
-from meshinfer.extras.documents.pdf.doubts import has_values
+from meshinfer.extras.documents.pdf.doubts import has_values, is_value
 from meshinfer.extras.documents.pdf.extents import HEADER_LINES
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch
 from meshinfer.extras.documents.pdf.spaced import has_cells, is_caption
@@ -42,6 +42,11 @@ def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[l
             border = _first_border([*chain(*parts)])
             while (at := own[-1] + 1) < len(ys) and fits[at] and bands[at] and right_edge(chain(*bands[at])) < border:
                 own, parts = [*own, at], [*parts, bands[at]]  # rows that are left blank
+            if is_value(parts[-1][0][-1].text):  # the last rule may be the page's, below its notes
+                gaps = [*map(pitch_ems, parts[-1], parts[-1][1:], strict=False)]
+                apart = [at for at, gap in enumerate(gaps, 1) if gap > _PADDING_EMS]
+                if apart and not any(map(has_cells, parts[-1][apart[0] :])):
+                    parts[-1] = parts[-1][: apart[0]]
             if _goes_on([*chain(*bands[own[-1] + 1 :])][:1], ys[own[-1]]):
                 if len(own) < 3 or not (last := _open_row(bands[own[-1] + 1], border)):
                     continue
