@@ -41,7 +41,7 @@ def has_values(cells: Sequence[str]) -> bool:
 
 
 def with_header_joined(rows: _Rows) -> _Rows:
-    """Join a line of words to the header, if each column has its own name, and numbers follow. It often has the units."""
+    """Merge the second row into the header if it has words, such as units, above columns of numbers."""
     if len(rows) < 4 or not all(rows[0][1:]) or has_values(rows[0]):
         return rows
     header, second, *body = rows
@@ -50,7 +50,7 @@ def with_header_joined(rows: _Rows) -> _Rows:
         any(second[1:])
         and (len(filled) > 1 or len(header) == 2)
         and all(
-            _WORDS.search(cell) and _are_numbers(column) and not any(map(_WORDS.search, column))
+            _WORDS.search(cell) and is_numeric(column) and not any(map(_WORDS.search, column))
             for cell, column in filled
         )
         and (not second[0] or len({*second[1:]}) > 1)
@@ -58,7 +58,8 @@ def with_header_joined(rows: _Rows) -> _Rows:
     return [[f"{a} {b}".strip() for a, b in zip(header, second, strict=True)], *body] if is_header else rows
 
 
-def _are_numbers(column: Sequence[str]) -> bool:
+def is_numeric(column: Sequence[str]) -> bool:
+    """Whether most of a column's filled cells are numbers."""
     return 2 * sum(map(bool, map(NUMBER.fullmatch, column))) > sum(map(bool, column))
 
 
@@ -68,7 +69,7 @@ def looks_misread(rows: _Rows) -> bool:
     if len(body) < 2 or (len(header) == 2 and all(len(row[0]) < 2 for row in rows)):  # the latter is a list
         return False
     columns = [[*filter(None, column)] for column in zip(*body, strict=True)]
-    are_numbers = [*map(_are_numbers, columns)]
+    are_numbers = [*map(is_numeric, columns)]
     names = [] if has_values(header) else header[1:]
     second = [cell for cell, is_number in zip(body[0][1:], are_numbers[1:], strict=True) if is_number and cell]
     units = [row for row in body if not row[0] and sum(map(bool, map(_WORDS.search, row))) > 1]

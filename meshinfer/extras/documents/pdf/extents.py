@@ -64,21 +64,20 @@ def extents_of(
         extent = Extent(*(otherwise if is_open else next(headers, otherwise)), end)
         while found and found[-1].end > extent.start:
             found.pop()
-        found.append(_with_inner_names(extent, cuts, rows, values_in))
+        found.append(_with_second_level(extent, cuts, rows, values_in))
     return found
 
 
-def _with_inner_names(
+def _with_second_level(
     extent: Extent, cuts: Sequence[int], rows: Sequence[list[Row]], values_in: Callable[[int, int], int]
 ) -> Extent:
-    """Extend a header to the next rule, if the first stands between the names of groups and those of their columns."""
+    """Extend a two-level header to the second rule, if the first rule only separates the two levels."""
     start, body, end = extent
     below = next((cut for cut in cuts if start < body < cut <= min(body + 2, end - 2)), 0)
     if not below or values_in(start, below) or values_in(below, below + 2) < 2:
         return extent
-    return (
-        Extent(start, below, end) if max(map(len, rows[start:body])) + 1 < max(map(len, rows[body:below])) else extent
-    )
+    groups, columns = max(map(len, rows[start:body])), max(map(len, rows[body:below]))
+    return Extent(start, below, end) if groups + 1 < columns else extent
 
 
 def _header_start(rows: Sequence[list[Row]], body: int, least: int) -> int:

@@ -254,9 +254,9 @@ class _Grid:
     def _rows_within(self, row: dict[int, _Cell], *, is_alone: bool, is_list: bool = False) -> PageTable | None:
         """The lines of a band, if it holds several rows.
 
-        `is_alone`: few rules run across the table. `is_list`: it and other bands have a row in each line.
+        `is_alone`: few rules run across the table. `is_list`: each line of the band is a row.
         """
-        cells = [*{id(cell): cell for cell in row.values() if not self._is_tall(cell)}.values()]
+        cells = [cell for cell in _distinct(row) if not self._is_tall(cell)]
         if len(cells) < 2 or any(
             self._is_tall(cell) and cell.columns[0] > cells[0].columns[0] for cell in row.values()
         ):
@@ -287,17 +287,14 @@ class _Grid:
 
     def _may_be_rows(self, row: dict[int, _Cell]) -> bool:
         """Whether the first cell and another have several entries, and not one wrapped text."""
-        first, *others = (
-            1 if self._has_remarks(cell) else self._entries(cell)
-            for cell in {id(cell): cell for cell in row.values()}.values()
-        )
+        first, *others = (1 if self._has_remarks(cell) else self._entries(cell) for cell in _distinct(row))
         lines = [cell.lines for cell in row.values()]
         are_even = len({*map(len, lines)}) == 1 and not any(self._text(each)[0].islower() for each in chain(*lines))
         return (first > 1 and any(count > 1 for count in others)) or (are_even and len(lines) > 1 and len(lines[0]) > 2)
 
     def _may_share_label(self, row: dict[int, _Cell]) -> bool:
-        """Whether two cells after the first are lists of one length, or a list and a text that are written in turns."""
-        _, *cells = {id(cell): cell for cell in row.values()}.values()
+        """Whether a band may hold several rows with one label: two other cells list equally many entries, or interleave."""
+        _, *cells = _distinct(row)
         cells = [cell for cell in cells if len(cell.lines) > 1 and not self._has_remarks(cell)]
         return any(
             len(a.lines) == self._entries(a) == self._entries(b) == len(b.lines)
@@ -342,8 +339,13 @@ class _Grid:
         )
 
 
+def _distinct(row: dict[int, _Cell]) -> list[_Cell]:
+    """The cells of a band. A cell that spans several columns appears once."""
+    return [*{id(cell): cell for cell in row.values()}.values()]
+
+
 def _even_lines(row: dict[int, _Cell]) -> int:
-    """The number of a band's lines, if each has text in all of three or more cells, and is written before the next."""
+    """A band's line count, if it has three or more cells of equal length that are written line by line. Otherwise 0."""
     lines = [cell.lines for cell in row.values()]
     if len(lines) < 3 or len({*map(len, lines)}) > 1:
         return 0

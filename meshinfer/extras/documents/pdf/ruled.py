@@ -22,7 +22,7 @@ _PADDING_EMS = 2.5
 
 
 def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[list[Word]]:
-    """The words of each table. Unless rules stand between its rows, it needs a closing one."""
+    """The words of each table. A table needs a closing rule, unless rules separate its rows."""
     stacks: dict[tuple[int, int], list[Stretch]] = defaultdict(list)
     for rule in levels:
         stacks[round(rule.start / SNAP_POINTS), round(rule.end / SNAP_POINTS)].append(rule)

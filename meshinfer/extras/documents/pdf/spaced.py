@@ -88,12 +88,12 @@ class SpacedRows:
         return replace(table, is_doubtful=is_doubtful), found.columns, end
 
     def _has_labels_below(self, end: int, columns: Sequence[Span]) -> bool:
-        """Whether the next rows stand left of all columns, as those of a blank form do below its empty corner."""
+        """Whether the next two rows are left of the first column. They may be the row labels of a blank form."""
         labels = [row for row in self.cells[end : end + 2] if right_edge(row[-1]) < columns[0][0]]
         return len(labels) == 2 and self.pitches[end] < _TABLE_GAP_EMS
 
     def _are_headings(self, start: int, end: int) -> bool:
-        """Whether the few rows with cells begin with the numbered titles of a section and its first part."""
+        """Whether the rows are numbered headings, such as "4 Results" and "4.1 Details"."""
         rows = [row for row in self.cells[start:end] if len(row) > 1]
         numbers = [self._text(row[0]) for row in rows[:2] if len(row) == 2 and self._text(row[1])[0].isupper()]
         return len(rows) < 4 and bool(re.fullmatch(r"([\d.]+?)\.? \1(\.\d)+\.?", " ".join(numbers)))
@@ -221,7 +221,7 @@ class SpacedRows:
                 if index == first + 1 and not others and pitches[index] > PARAGRAPH_EMS and is_caption(cell):
                     break  # the row above is the head of the page
                 if end == first + 1 and min(each[0].size for each in model) > 1.8 * cell[0].size:
-                    break  # the row above has the titles of a letter's head
+                    break  # the row above is a letterhead
                 is_set_off = pitches[index] > max(PARAGRAPH_EMS, 1.3 * pitches[index - 1] * (index > first + 1))
                 if is_set_off and self._begins_another(rows[first:index], rows[index]):
                     break

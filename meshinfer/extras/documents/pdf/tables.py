@@ -10,7 +10,7 @@ from itertools import chain, groupby, pairwise
 from math import inf
 from statistics import median_high
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values
+from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_numeric
 from meshinfer.extras.documents.pdf.words import (
     HALF_LINE_EMS,
     UNORDERED,
@@ -100,7 +100,7 @@ class PageTable:
             earlier: the columns of the table before. After a page break, they may be all that tells debit from credit.
             is_loose: whether a gap is wider than a space.
             text: writes the words of a cell.
-            is_sure: rules show that it is a table, so one line with several cells is enough.
+            is_sure: rules enclose the lines, so one line with several cells is enough.
         """
         has_several = sum(len(line) > 1 for line in lines) > 1
         lines = _split_at_corridors(lines, is_loose)
@@ -124,7 +124,7 @@ class PageTable:
         return TableText(rows, [word for line in self.lines for word in chain(*line)], is_doubtful and len(rows) > 2)
 
     def is_scattered(self) -> bool:
-        """Whether it is rather code, a formula or a diagram: it has no rules and few values, and signs or unaligned cells."""
+        """Whether the lines look like code, a formula or a diagram rather than a table."""
         lines = [line for line in self.lines if sum(map(bool, line)) > 1]
         top, bottom = (max(self.lines[at])[0].baseline for at in (0, -1))
         if any(top < rule < bottom for rule in self.rules):
@@ -137,7 +137,7 @@ class PageTable:
         return with_values < 3 and (is_unaligned or 2 * with_signs > len(self.lines))
 
     def has_split_name(self) -> bool:
-        """Whether an empty column's name is so near to the one before that it may be its end."""
+        """Whether the header of an empty column may be the end of the header to its left."""
         header, *body = self.lines
         return any(
             before and name and gap_ems(before[-1], name[0]) < 1.2 and not any(line[at] for line in body)
@@ -162,7 +162,7 @@ class PageTable:
         if not (is_centred and self.text(cell)[0].isupper()):
             return False
         entries = [line[at] for line in self.lines[self.has_header :] if line[at] and sum(map(bool, line)) > 1]
-        are_numbers = 2 * sum(bool(NUMBER.fullmatch(self.text(each))) for each in entries) > len(entries)
+        are_numbers = is_numeric([*map(self.text, entries)])
         return len(entries) > 1 and (are_numbers or not any(is_flush(span_of(cell), span_of(each)) for each in entries))
 
     def _bands(self) -> list[list[_Line]]:
@@ -263,7 +263,7 @@ class PageTable:
         return not (is_heading or has_rows) and all(map(self._has_one_number, cells)) and has_one_entry
 
     def _begins_row(self, above: _Line, line: _Line) -> bool:
-        """Whether a line is written after all of the one above, and an inner cell does not run on from there."""
+        """Whether a line starts a new row: it comes later in the content stream, and an inner cell is not wrapped text."""
         is_later = min(word.order for word in chain(*line)) > max(word.order for word in chain(*above))
         return is_later and any(
             cell and not (before and self.text(cell)[0].islower() and self._is_prose([before, cell], column))
