@@ -231,11 +231,11 @@ class HeldSeat:
         if self.runner.is_connected and self.apply("linked"):
             self.usage = replace(self.usage, used_at=now)
 
-    def check_runner(self, now: float) -> SeatVerdict | None:
+    def check_runner(self, now: float, cpu_seconds: float) -> SeatVerdict | None:
         """Record a liveness check that ran on time. Returns a `kill` for a silent runner or a stalled load."""
         if not self.has_process:
             return None
-        self.runner = replace(self.runner, watch=self.runner.watch.checked())
+        self.runner = replace(self.runner, watch=self.runner.watch.checked(cpu_seconds))
         if self.runner.watch.is_silent(now, self.silence_factor):
             return SeatVerdict("kill", "its runner is alive but sends no heartbeats")
         if self.is_loading and self.runner.watch.is_stalled:

@@ -289,11 +289,15 @@ class SeatLedger:
         if seat := self._seats.get(key):
             seat.runner = replace(seat.runner, last_progress_at=now)
 
-    def look_at_runners(self, now: float) -> list[SeatEffect]:
-        """Fail seats whose runner is silent or stalled. The caller must check every `runner_progress.LOOK_SECONDS`."""
+    def look_at_runners(self, now: float, cpu_seconds: Mapping[SeatKey, float] = {}) -> list[SeatEffect]:
+        """Fail seats whose runner is silent or stalled. The caller must check every `runner_progress.LOOK_SECONDS`.
+
+        `cpu_seconds` has the CPU time of the runners that are loading.
+        """
         was_late, self._checked_at = is_late(now - self._checked_at), now
         seats = [] if was_late else list(self._seats.values())
-        return [effect for seat in seats for effect in self._enforce(seat, seat.check_runner(now), now)]
+        verdicts = ((seat, seat.check_runner(now, cpu_seconds.get(seat.key, 0.0))) for seat in seats)
+        return [effect for seat, verdict in verdicts for effect in self._enforce(seat, verdict, now)]
 
     def woke(self, now: float) -> None:
         """Restart all runners' heartbeat timeouts from `now`, because heartbeats are rare while the node is dormant."""

@@ -15,7 +15,7 @@ count against a runner, and the limits grow with its usual heartbeat gaps and st
 A runner that is loading gets more time:
 
     silent    after three times as long, since the disk and other processes' memory delay it
-    stalled   it has not finished a layer in the time that the layer's size allows
+    stalled   it has not finished a layer in the time that the layer's size allows, not counting waits for a core
 
 While a runner encodes an image, it has the same heartbeat timeout as during loading, and counts as stuck after
 `STUCK_ENCODER_SECONDS`.
@@ -181,8 +181,10 @@ class RunnerProgress:
     """The runner's total count of completed steps, from its last heartbeat."""
     waits_since: float = math.inf
     """Since when the runner has had sessions but run no step; infinite if it is computing or has no sessions."""
-    idle_looks: int = 0
-    """Number of on-time checks since the runner last finished loading a layer."""
+    layer_seconds: float = 0.0
+    """The time that the runner has had since it last finished loading a layer (`checked`)."""
+    cpu_seconds: float = 0.0
+    """The CPU time of a loading runner's process at the last check."""
     next_bytes: int = 0
     """Size of the layer that the runner is loading; 0 if it is loading none."""
     compile_seconds: float = 0.0
@@ -203,7 +205,7 @@ class RunnerProgress:
     def heard(self, message: RunnerMessage, now: float) -> RunnerProgress:
         if isinstance(message, Listening | Loading):
             following = message.next_bytes if isinstance(message, Loading) else 0
-            return replace(self, heard_at=now, silent_looks=0, idle_looks=0, next_bytes=following)
+            return replace(self, heard_at=now, silent_looks=0, layer_seconds=0.0, next_bytes=following)
         if not isinstance(message, Heartbeat):
             return replace(self, heard_at=now, silent_looks=0)
         gap = now - self.heard_at if self.heard_at else 0.0
@@ -222,9 +224,15 @@ class RunnerProgress:
             waits_since=min(self.waits_since, now) if waits else math.inf,
         )
 
-    def checked(self) -> RunnerProgress:
-        """Count a liveness check that the agent ran on schedule."""
-        return replace(self, silent_looks=self.silent_looks + 1, idle_looks=self.idle_looks + 1)
+    def checked(self, cpu_seconds: float) -> RunnerProgress:
+        """Count a liveness check that the agent ran on schedule.
+
+        A runner that computed since the last check is charged only its CPU time, because a replacement would wait just
+        as long for a core. One that is blocked, or loops on a core of its own, is charged the whole interval.
+        """
+        used_seconds = cpu_seconds - self.cpu_seconds
+        layer_seconds = self.layer_seconds + (used_seconds if 0 < used_seconds < LOOK_SECONDS else LOOK_SECONDS)
+        return replace(self, silent_looks=self.silent_looks + 1, layer_seconds=layer_seconds, cpu_seconds=cpu_seconds)
 
     def woken(self, now: float) -> RunnerProgress:
         """Reset the heartbeat timeout from `now`, discarding the long gaps measured while the node was dormant."""
@@ -237,14 +245,9 @@ class RunnerProgress:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the runner's loading has stalled.
-
-        This counts checks instead of seconds, which leaves out the time in which the node was suspended or overloaded.
-        """
+        """Whether the runner's loading has stalled."""
         by_size = LAYER_FLOOR_SECONDS + self.next_bytes / SLOWEST_BYTES_PER_SECOND
-        return self.idle_looks * LOOK_SECONDS >= (
-            by_size if self.next_bytes else UNCOUNTED_SECONDS + self.first_step_seconds
-        )
+        return self.layer_seconds >= (by_size if self.next_bytes else UNCOUNTED_SECONDS + self.first_step_seconds)
 
     def is_stuck(self, factor: float = 1.0) -> bool:
         return self.stuck_beats >= math.ceil(factor * STUCK_BEATS)

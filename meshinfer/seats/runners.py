@@ -564,7 +564,8 @@ class SeatRunners:
                     self._ledger.woke(now)
                     for held in self._held.values():
                         notifying.start_soon(_send_to_runner, held.runner, SlowHeartbeats(is_dormant))
-                if effects := self._ledger.look_at_runners(now):
+                cpu_seconds = {key: held.runner.cpu_seconds for key, held in self._held.items() if held.loads}
+                if effects := self._ledger.look_at_runners(now, cpu_seconds):
                     await self.perform(effects)
                 out_of_reach = self._this_node.mesh.out_of_reach()
                 for key, lost in self._ledger.unreachable_channels(out_of_reach, now):

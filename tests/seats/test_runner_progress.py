@@ -132,14 +132,19 @@ def test_runner_frozen_while_loading_fails_within_six_seconds(loading: SeatLedge
     assert states(loading) == ["failed"]
 
 
-def loads(book: SeatLedger, start: float, seconds: float) -> float | None:
+def loads(book: SeatLedger, start: float, seconds: float, core_share: float = 0.0) -> float | None:
     """Send heartbeats and check the runner on time from `start` on. Returns when it fails, or None."""
     for number in range(1, int(seconds / LOOK_SECONDS) + 1):
         now = start + LOOK_SECONDS * number
         book.runner_said(KEY, beat(0.0, step_seconds=0.0), now)
-        if book.look_at_runners(now):
+        if book.look_at_runners(now, {KEY: core_share * now}):
             return now
     return None
+
+
+@pytest.mark.parametrize(("core_share", "failed_at"), [(0.0, 7.25), (0.1, None), (0.5, 14.25), (1.0, 7.25), (2.0, 7.25)])
+def test_a_wait_for_a_core_is_no_stall(loading: SeatLedger, core_share: float, failed_at: float | None) -> None:
+    assert loads(loading, 0.0, 55.0, core_share) == failed_at
 
 
 def test_stalled_load_fails_after_a_time_that_depends_on_the_layer_size(loading: SeatLedger) -> None:
