@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import json
 import random
+import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -14,6 +16,9 @@ from typing import Any
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.machine.speed_book import KeptSpeeds, SpeedBook
+from meshinfer.topology.speed import NodeSpeed
+from meshinfer.wire.speed_probe import MeasuredKind
 from scripts.bench.second_laptop import WORDS
 from tests import slow_except
 from tests.e2e.command import meshinfer
@@ -29,13 +34,26 @@ pytestmark = [
 
 Room = AgentGroup[WifiLaptops]
 COPIED = " frozen bananas on the moon"
+FLOPS = 40e9
+_PRINT_FINGERPRINT = """
+import os, pathlib, sys, trio
+from meshinfer.config import Settings
+from meshinfer.machine import facts, speed_process
+settings = Settings(home=pathlib.Path(sys.argv[1]))
+os.environ[speed_process.PREFILL_VARIABLE] = settings.prefill_activations
+machine = trio.run(facts.measure_with, settings)
+print(speed_process.machine_fingerprint(machine.main_device.name, machine.kernels))
+"""
 
 
 @pytest.fixture(scope="module", params=slow_except(["mlx", "llama"], ["mlx"]))
 def room(request: pytest.FixtureRequest, model_store: Path) -> Iterator[Room]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MESHINFER_ENGINE", request.param)
-        with agent_group(partial(WifiLaptops, radio=Radio(300e6)), model_store, 1, 2 * GIB) as group:
+        with agent_group(partial(WifiLaptops, radio=Radio(300e6)), model_store, 0, 2 * GIB) as group:
+            for name in ("n0", "n1"):
+                _write_speeds(group.machines, name)
+            group.start("n0")
             _text(group, "Hello")
             group.start("n1")
             group.wait_settled()
@@ -47,6 +65,15 @@ def room(request: pytest.FixtureRequest, model_store: Path) -> Iterator[Room]:
 
             wait_for("n1 has a standby", 180, has_standby)
             yield group
+
+
+def _write_speeds(machines: WifiLaptops, name: str) -> None:
+    """Equal speeds for MLX. On a busy machine, often only one node gets to measure, and the plan would depend on which."""
+    home = machines.move_in(name)
+    command = *machines.prefix(name), sys.executable, "-c", _PRINT_FINGERPRINT, home
+    fingerprint = subprocess.check_output(command, text=True).strip()
+    kinds = tuple(MeasuredKind(kind, NodeSpeed(4e9, FLOPS, 2e-3), 0.0, 100) for kind in ("q4_1", "q8_0"))
+    (home / "speed.json").write_bytes(SpeedBook(fingerprint, {fingerprint: KeptSpeeds(fingerprint, kinds)}).to_bytes())
 
 
 def _document(seed: int, words: int) -> str:
@@ -92,7 +119,10 @@ def test_both_laptops_work_and_the_text_is_right(room: Room) -> None:
 def _share_work_and_lose_a_laptop(room: Room) -> None:
     first, second = room.agents.values()
     documents = [_document(seed, 1400) for seed in (1, 2)]
-    assert "Shared prefill with n1" in meshinfer("plan", MODEL, "--api", first.url).stdout
+    assert get(first, "/topology")["nodes"][second.node_id]["speeds"]["q4_1"]["gflops"] == FLOPS / 1e9
+    # For a while, n0 counts n1's start as other programs' load. A new plan may then choose n1, with or without help.
+    plan = partial(meshinfer, "plan", MODEL, "--api", first.url)
+    wait_for("a plan shares the prefill", 120, lambda: "Shared prefill with n" in plan().stdout)
 
     shared = [_text(room, documents[0])]
     assert (_latest(room)["helper_ids"], _latest(room)["node_ids"]) == ([second.node_id], [first.node_id])
