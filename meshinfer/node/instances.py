@@ -115,9 +115,11 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
 
     If two planners each saw half of the mesh, two placements may claim the same epoch of an instance. Then the lower
     placement id wins on every node, and the nodes of the losing placement free their seats once their sessions have
-    ended.
+    ended. A placement that has only leases cannot win: a node that was cut off returns with the lease of a failover
+    that it could not complete.
     """
     placements: dict[tuple[InstanceId, int], dict[str, Placement]] = defaultdict(dict)
+    committed: set[tuple[InstanceId, int, str]] = set()
     for card in topology.nodes:
         held = {placement.placement_id: placement for placement in card.placements}
         for seat in card.seats:
@@ -126,12 +128,16 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
             # invalid card then cannot hide a valid instance.
             if placement and not is_ahead(seat) and _holds(card.node_id, seat, placement):
                 placements[seat.instance_id, seat.epoch][seat.placement_id] = placement
+                if seat.state != "leased":
+                    committed.add((seat.instance_id, seat.epoch, seat.placement_id))
     claims: dict[InstanceId, list[tuple[int, str]]] = defaultdict(list)
     for (instance_id, epoch), rivals in placements.items():
         claims[instance_id] += [(epoch, placement_id) for placement_id in rivals]
     found: list[Instance] = []
     for instance_id in sorted(claims):
-        epoch, placement_id = winner = min(claims[instance_id], key=lambda claim: (-claim[0], claim[1]))
+        epoch, placement_id = winner = min(
+            claims[instance_id], key=lambda claim: (-claim[0], (instance_id, *claim) not in committed, claim[1])
+        )
         instance = _derive(topology, instance_id, epoch, placements[instance_id, epoch][placement_id], strangers)
         superseded = frozenset(
             (epoch, placement_id)

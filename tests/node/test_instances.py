@@ -115,6 +115,15 @@ def test_lower_placement_id_wins_within_an_epoch():
     assert seen(ada, bea)[0].placement == winner
 
 
+@pytest.mark.parametrize("running", [PLACED, OTHER])
+def test_a_returning_nodes_lease_displaces_no_placement_of_its_epoch(running):
+    def card(placement, state):
+        return holding(placement.node_ids[0], report(0, state, placement=placement), placements=(placement,))
+
+    leased = OTHER if running is PLACED else PLACED
+    assert seen(card(running, "ready"), card(leased, "leased"))[0].placement == running
+
+
 def test_card_counts_only_for_seats_of_its_own_node():
     """A node cannot announce a seat that the placement gives to another node."""
     cards = [holding("ada", report(0), report(1), report(2)), holding("bea"), holding("cam")]
