@@ -41,14 +41,21 @@ def witness(tmp_path: Path) -> AgentWitness:
 
 
 def state(
-    *, held: int, ran: int, steps: int, recomputed: int = 0, pid: int = 7, outlived: Sequence[str] = ()
+    *,
+    held: int,
+    ran: int,
+    steps: int,
+    recomputed: int = 0,
+    pid: int = 7,
+    outlived: Sequence[str] = (),
+    seat: str = "ready",
 ) -> dict[str, Any]:
     """The state of an agent that holds epoch `held` while its runner computes in epoch `ran`."""
     runner = {
         "pid": pid, "instance_id": "i", "epoch": ran, "placement_id": "a", "steps": steps, "recomputed_tokens": recomputed
     }  # fmt: skip
     instance = {"instance_id": "i", "epoch": held, "outlived": [{"epoch": 1, "placement_id": key} for key in outlived]}
-    return {"instances": [instance], "runners": [runner]}
+    return {"instances": [instance | {"seats": [{"state": seat}, {"state": "missing"}]}], "runners": [runner]}
 
 
 def test_steps_in_a_stale_epoch_are_a_violation(witness: AgentWitness) -> None:
@@ -62,6 +69,7 @@ def test_late_reports_of_the_previous_epoch_are_not_a_violation(witness: AgentWi
         witness.look("a", state(held=2, ran=2, steps=look))
         witness.look("b", state(held=2, ran=1, steps=10 + min(look, NEWS_LOOKS - 1), pid=8))
         witness.look("c", state(held=2, ran=1, steps=look, pid=9, outlived=["b", "a"]))
+        witness.look("d", state(held=2, ran=1, steps=look, pid=10, seat="leased"))
     assert witness.violations == set()
 
 

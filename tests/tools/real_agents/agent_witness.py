@@ -117,6 +117,8 @@ class AgentWitness:
             instance = newest.get(runner["instance_id"])
             if instance is None or epoch >= instance["epoch"]:
                 continue
+            if all(seat["state"] in {"leased", "missing"} for seat in instance["seats"]):
+                continue  # until a seat of the new epoch is committed, the node still holds the old one
             if {"epoch": epoch, "placement_id": runner["placement_id"]} not in instance["outlived"]:
                 looks, before = self._stale.get((pid, epoch), (0, steps))
                 # The first reports may still contain steps from before the runner learned of the new epoch.
