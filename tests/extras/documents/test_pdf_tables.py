@@ -284,6 +284,55 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         + cells([("Shop", "Net", "Fixed"), ("Name", "Sales", "Costs"), *SHOPS[1:]], ys=(714, 700, 680, 660, 640)),
         (("Shop Name", "Net Sales", "Fixed Costs"), *SHOPS[1:]),
     ),
+    "left-aligned groups above names that repeat": (cells(YEARS) + at(150, 720, "May") + at(350, 720, "June"), NESTED),
+    "a striped statement": (
+        ".8 g 45 675 300 20 re f 45 635 300 20 re f 45 595 300 20 re f 0 g "
+        + cells(
+            [("", "2026", "2025"), ["Assets:"], ("Cash", "31", "-"), ("Stock", "8", "75"), (), ("Total", "39", "75")]
+        )
+        + at(170, 715, "Year to May 31")
+        + at(235, 660, "$")
+        + levels(145, 280, 712),
+        (
+            ("", "Year to May 31 2026", "Year to May 31 2025"),
+            *(("Assets:", "", ""), ("Cash", "31", "$-"), ("Stock", "8", "75"), ("Total", "39", "75")),
+        ),
+    ),
+    "turned names in a grid": (
+        cells([(), *SHOPS[1:]])
+        + "".join(
+            f"q 0 1 -1 0 {x} 700 cm {at(0, 0, text)} Q " for x, text in ((170, "Net"), (184, "sales"), (270, "Tax"))
+        )
+        + levels(45, 345, 745, 695, 675, 655, 635)
+        + uprights(635, 745, 45, 145, 245, 345),
+        (("", "Net sales", "Tax"), *SHOPS[1:]),
+    ),
+    "numbers that fill their columns": (
+        cells([("Shop", "In", "Out"), *SHOPS[1:], ("All", "23000 17500")], (50, 150, 190)),
+        (("Shop", "In", "Out"), *SHOPS[1:], ("All", "23000", "17500")),
+    ),
+    "a label across two columns": (
+        cells([*LETTERS, ("The mean of all plots", "", "23")]),
+        (*LETTERS, ("The mean of all plots", "", "23")),
+    ),
+    "a heading below a table without rules": (
+        cells(SHOPS) + cells([("4.3", "The samples and the results of all shops")], (50, 85), [606]),
+        SHOPS,
+    ),
+    "the first line of one name": (
+        cells([("Shop", "Sales", "Costs"), *SHOPS[1:]]) + at(150, 713, "Net") + levels(45, 300, 695),
+        (("Shop", "Net Sales", "Costs"), *SHOPS[1:]),
+    ),
+    "a label's second line": (
+        cells([*SHOPS[:2], ["Quay"], *SHOPS[2:]], ys=(700, 680, 667, 647, 627)),
+        (SHOPS[0], ("North Quay", "900", "700"), *SHOPS[2:]),
+    ),
+    "numbered rows in one drawn band": (
+        cells([("No", "Shop"), ("1", "North"), ("2", "South")])
+        + levels(45, 245, 715, 695, 655)
+        + uprights(655, 715, 45, 145, 245),
+        (("No", "Shop"), ("1", "North"), ("2", "South")),
+    ),
     "a footnote's mark before an amount": (
         cells(STAFF) + "BT /F 7 Tf 143 684 Td (2) Tj ET ",
         (STAFF[0], ("Anna", "^2 12"), *STAFF[2:]),
@@ -302,6 +351,14 @@ NO_TABLES = {
     + at(300, 500, "e"),
     "a listing": cells(
         [("1", "if a {"), ("2", "", "b = 1;"), ("3", "", "c = 2;"), ("4", "}")], (50, 80, 130), range(500, 0, -20)
+    ),
+    "a diagram": cells([("Cache", "", "Disk"), ("", "Bus"), ("hit", "", "miss")], ys=(500, 480, 460))
+    + "100 470 m 130 495 l S "
+    + at(50, 430, "Figure 1: The parts"),
+    "two addresses": cells(
+        [("Anna Meier", "Sold by: Ben Ortiz and Sons"), ("Mill Lane", "Quay"), ("", "Kiel"), ("Bonn", "Germany")],
+        (50, 300),
+        (500, 486, 472, 458),
     ),
     "numbered headings": cells([("4", "Results"), ("4.1", "Details")], (50, 85), (500, 480)),
 }
@@ -331,7 +388,14 @@ UNCLEAR = {
     + levels(45, 245, *range(635, 716, 20))
     + uprights(635, 715, 45, 145, 245),
     "side by side": cells(BOTH),
-    "left-aligned groups without rules": cells(YEARS) + at(150, 720, "May") + at(350, 720, "June"),
+    "groups of unequal width without rules": cells([("Shop", "A", "B", "C", "D"), *YEARS[1:]])
+    + at(150, 720, "May")
+    + at(450, 720, "June"),
+    "a name above a frame": cells(SHOPS)
+    + at(280, 720, "May")
+    + levels(45, 345, *range(635, 716, 20))
+    + uprights(635, 715, 45, 145, 245, 345),
+    "amounts without a header": cells([("Cash", "$ 31", "$ 29"), *SHOPS[1:]]) + levels(45, 300, *range(635, 716, 20)),
     "a name that is not set like the one below": cells(SHOPS) + at(135, 720, "Spring") + levels(45, 300, 735, 695, 635),
     "a blank form without rules": cells([FORM[0], ("", "in May", "in June"), *FORM[1:]]),
     "words that share labels between rules": cells(OWNERS) + levels(45, 300, 715, *range(535, 696, 40)),

@@ -6,7 +6,8 @@ columns                    the reading order
 lines, right_to_left       the text, also in Arabic and Hebrew
 frames, framed, grids      tables whose cells are drawn
 charts                     the labels of charts, which are no table
-ruled                      finds the tables between level rules
+captions                   tell tables from figures
+ruled, statements          find the tables between level rules, and those of amounts
 spaced, extents, headers   tables whose cells only stand apart
 tables, doubts             columns and rows, and the signs that they are wrong
 

@@ -8,9 +8,9 @@ from itertools import chain, filterfalse, groupby
 from math import isclose
 from operator import attrgetter
 
+from meshinfer.extras.documents.pdf.captions import is_caption
 from meshinfer.extras.documents.pdf.doubts import has_values
 from meshinfer.extras.documents.pdf.frames import Rules, Stretch
-from meshinfer.extras.documents.pdf.spaced import is_caption
 from meshinfer.extras.documents.pdf.words import Word, cells_of, right_edge, rows_of
 
 _TICK = re.compile(r"\$?(-?\d+(?:\.\d+)?)[%kKMx]? ?")

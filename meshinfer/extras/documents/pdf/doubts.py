@@ -40,6 +40,17 @@ def has_values(cells: Sequence[str]) -> bool:
     return 2 * sum(map(is_value, filled)) > len(filled)
 
 
+def has_names(rows: _Rows) -> bool:
+    """Whether the first row may be a header: it has a few words above each column, except perhaps the first."""
+    names = rows[0][not rows[0][0] :]
+    return len(names) > 1 and all(name[:1].isalpha() and len(name.split()) < 5 and "=" not in name for name in names)
+
+
+def has_records(rows: _Rows) -> bool:
+    """Whether several rows have values, or fill three columns or more."""
+    return sum(has_values(row) or (len(row) > 2 and all(row)) for row in rows) > 2
+
+
 def with_header_joined(rows: _Rows) -> _Rows:
     """Merge the second row into the header if it has words, such as units, above columns of numbers."""
     if len(rows) < 4 or not all(rows[0][1:]) or has_values(rows[0]):
@@ -81,7 +92,9 @@ def looks_misread(rows: _Rows) -> bool:
         (len(header) > 2 and (not all(names) or len(set(names)) < len(names)))  # a nested or shifted header
         or (bool(second) and all(map(_WORDS.search, second)))  # a second header
         or (not body[0][0] and any(map(is_value, body[0])) and bool(columns[0]))  # a label in the middle of its rows
-        or (half > 1 and are_numbers == [False, *[True] * (half - 1)] * 2)  # two tables side by side
+        or (
+            half > 1 and are_numbers == [False, *[True] * (half - 1)] * 2 and not any(map(is_value, columns[half]))
+        )  # two tables side by side
         or any(_is_rest_of(*pair, are_numbers) for pair in pairwise(rows) if not (is_lower_case and all(pair[1])))
     )
 

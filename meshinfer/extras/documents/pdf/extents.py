@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, pairwise
 from typing import NamedTuple
 
+from meshinfer.extras.documents.pdf.captions import is_caption
 from meshinfer.extras.documents.pdf.doubts import has_values, is_value
 from meshinfer.extras.documents.pdf.frames import Stretch
 from meshinfer.extras.documents.pdf.tables import is_flush, span_of
@@ -62,10 +63,26 @@ def extents_of(
         if is_header and values_in(cuts[0], end):  # several lines, with no rule above them
             otherwise, is_open = (start, cuts[0]), True
         extent = Extent(*(otherwise if is_open else next(headers, otherwise)), end)
+        extent = _with_name_above(extent, cuts, rows)
         while found and found[-1].end > extent.start:
             found.pop()
         found.append(_with_second_level(extent, cuts, rows, values_in))
     return found
+
+
+def _with_name_above(extent: Extent, cuts: Sequence[int], rows: Sequence[list[Row]]) -> Extent:
+    """Add a lone name above a header, unless a rule across the table sets it off as a title."""
+    start, body, end = extent
+    body = start + 1 if body == start and start + 1 in cuts else body
+    is_name = 0 < start < body and start not in cuts and is_name_above(rows[start - 1], rows[start])
+    return Extent(start - 1, body, end) if is_name else extent
+
+
+def is_name_above(row: Sequence[Row], header: Sequence[Row]) -> bool:
+    """Whether a row is a short name just above the columns of values. A remark in brackets is none."""
+    name, *others = row
+    is_above = right_edge(header[0]) < name[0].left < right_edge(header[-1]) and pitch_ems(name, header[0]) < 2
+    return not others and is_above and len(name) < 5 and name[0].text[0].isupper() and not is_caption(name)
 
 
 def _with_second_level(

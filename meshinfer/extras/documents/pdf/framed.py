@@ -19,7 +19,12 @@ _ADJACENT_EMS = 1.5
 
 
 def framed_tables(
-    words: Sequence[Word], rules: Rules, shades: Rules, text: Callable[[Row], str], earlier: Sequence[float]
+    words: Sequence[Word],
+    across: Sequence[Word],
+    rules: Rules,
+    shades: Rules,
+    text: Callable[[Row], str],
+    earlier: Sequence[float],
 ) -> Iterator[TableText | list[Word]]:
     """Each table with drawn cells, and the words of each table that has only a frame.
 
@@ -50,13 +55,23 @@ def framed_tables(
             each for each in others if abs(each.xs[0] - frame.xs[0]) + abs(each.xs[-1] - frame.xs[-1]) > 2 * SNAP_POINTS
         ]
         wider, is_cut = _with_adjacent_rows(frame, words, apart, text)
-        tables = [*grids_in(wider, [*filter(wider.holds, words)], text, earlier)]
+        tables = [*grids_in(wider, [*filter(wider.holds, words), *_turned_cells(wider, across)], text, earlier)]
         yield from (replace(table, is_doubtful=table.is_doubtful or is_cut) for table in tables)
         taken = {word for table in tables for word in table.words}
         if not tables and beside and index < len(ruled) and sum(len(cells_of(row)) > 1 for row in rows_of(inside)) > 1:
             yield inside
             taken = set(inside)
         words = [word for word in words if word not in taken]
+        across = [line for line in across if not (tables and wider.holds(line))]
+
+
+def _turned_cells(frame: TableFrame, lines: Sequence[Word]) -> Iterator[Word]:
+    """The turned lines in a frame. Those of one cell are put in a row, as they need not follow from left to right."""
+    firsts: dict[tuple[int, int], Word] = {}
+    for index, line in enumerate(filter(frame.holds, lines)):
+        first = firsts.setdefault((bisect(frame.xs, line.left), bisect(frame.ys, line.centre[1])), line)
+        x = first.left + index / 1000
+        yield line._replace(left=x, right=x, baseline=first.baseline)
 
 
 def _goes_on(inside: Sequence[Word], beside: Sequence[Word]) -> bool:
@@ -79,6 +94,9 @@ def _with_adjacent_rows(
         edge = ys[0] if side < 0 else ys[-1]
         for index, row in enumerate(rows[:2]):
             middle, size, cells = row[0].centre[1], row[0].size, cells_of(row)
+            is_near = side < 0 and not index and abs(middle - edge) < _ADJACENT_EMS * size and len(cells) == 1
+            is_centred = abs(row[0].left + row[-1].right - xs[0] - xs[-1]) < 4 * size  # as a title is
+            is_cut |= is_near and not is_centred and len(xs) > 3 and xs[1] < row[0].left and row[0].text[0].isupper()
             if (distance_ems := abs(middle - edge) / size) > 2 * _ADJACENT_EMS or len(cells) < 2:
                 break
             if any(each.holds(row[0]) for each in others):

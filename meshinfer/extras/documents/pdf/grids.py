@@ -257,13 +257,12 @@ class _Grid:
         `is_alone`: few rules run across the table. `is_list`: each line of the band is a row.
         """
         cells = [cell for cell in _distinct(row) if not self._is_tall(cell)]
-        if len(cells) < 2 or any(
-            self._is_tall(cell) and cell.columns[0] > cells[0].columns[0] for cell in row.values()
-        ):
+        if len(cells) < 2:
             return None
         values = [sum(bool(NUMBER.fullmatch(self._text(line))) for line in cell.lines) for cell in cells]
         # Several rows may share their first cell. Another one then names each of them.
         names = {len(cell.lines) for count, cell in zip(values, cells, strict=True) if not count}
+        names |= {count for count in values[1:] if values.count(count) > 2}  # so many lists are no wrapped cells
         if any(map(self._has_remarks, cells[1:])):
             names.clear()
             has_labels = any(self._text(line)[0].isupper() for line in cells[0].lines[1:])  # of negative amounts
@@ -275,6 +274,7 @@ class _Grid:
             count > 1 and (2 * count > len(cell.lines) if len(cells[0].lines) > 1 else count in names)
             for count, cell in zip(values[1:], cells[1:], strict=True)
         )
+        has_values |= values[0] > 1 and {len(cell.lines) for cell in cells} == {values[0]}
         is_header = (
             min(cell.bands[0] for cell in row.values()) <= self._bands[0] and not is_alone and len(cells[0].lines) < 5
         )

@@ -39,8 +39,9 @@ def with_header(
         groups = [_walled(cell, line, walls, columns) or _group(cell, line, inner, columns) for cell in line]
         if not any(groups):
             skipped = int(_columns_for(line[0], columns) == [0])
-            centred = _centred_groups(line[skipped:], [*chain(*lines[index + 1 :])], columns)
-            groups = groups[:skipped] + centred if centred else groups
+            found = _repeating_groups(line[skipped:], lines[-1], body) if line is not lines[-1] else []
+            found = found or _centred_groups(line[skipped:], [*chain(*lines[index + 1 :])], columns)
+            groups = groups[:skipped] + found if found else groups
         for cell, group in zip(line, groups, strict=True):
             for piece in [cell] if group else _pieces(cell, columns, is_loose):
                 own = group or _columns_for(piece, columns)
@@ -96,6 +97,26 @@ def _walled(cell: Row, line: Sequence[Row], walls: Sequence[Stretch], columns: S
     return [at for at, column in enumerate(columns) if is_alone and is_group and left < _middle(column) < right]
 
 
+def _repeating_groups(line: Sequence[Row], below: Sequence[Row], body: PageTable) -> list[list[int]]:
+    """The columns of each name, if the same names stand `below` each, and it is centred on them or begins with them."""
+    names = {at: cell for cell in below for at in _columns_for(cell, body.columns)}
+
+    def fits(cell: Row, group: Sequence[int]) -> bool:
+        left, right = names[group[0]][0].left, names[group[-1]][-1].right
+        return abs(cell[0].left - left) < 1 or abs(_middle(span_of(cell)) - _middle((left, right))) < 2 * cell[0].size
+
+    if not 1 < (count := len(line)) == len({*map(body.text, line)}):
+        return []
+    for width in range(len(names) // count, 1, -1):
+        for first in names:
+            groups = [[*range(at, at + width)] for at in range(first, first + width * count, width)]
+            if names.keys() >= {*chain(*groups)} and all(map(fits, line, groups, strict=True)):
+                run, *others = {tuple(body.text(names[at]) for at in group) for group in groups}
+                if not others and len(set(run)) > 1:
+                    return groups
+    return []
+
+
 def _centred_groups(line: Sequence[Row], below: Sequence[Row], columns: Sequence[Span]) -> list[list[int]]:
     """The columns of names that are centred above adjacent groups. They must fit in only one way."""
     spans: dict[int, Span] = {}
@@ -129,8 +150,12 @@ def _groups_up_to(last: int, line: Sequence[Row], spans: Mapping[int, Span]) -> 
 
 def _pieces(cell: Row, columns: Sequence[Span], is_loose: Callable[[Word, Word], bool]) -> list[Row]:
     """A cell's names, if narrow columns have brought several close together."""
+
+    def is_edge(before: Word, after: Word) -> bool:
+        return any(min(abs(before.right - right), abs(after.left - left)) < 0.5 for left, right in columns)
+
     if len(under := overlapped(cell, columns)) > 1:
-        for pieces in (split(cell, is_loose), [[word] for word in cell]):
+        for pieces in (split(cell, is_loose), [[word] for word in cell], split(cell, is_edge)):
             if [_columns_for(piece, columns) for piece in pieces] == [[at] for at in under]:
                 return pieces
     return [cell]

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from operator import attrgetter
 
+from meshinfer.extras.documents.pdf.captions import Captions
 from meshinfer.extras.documents.pdf.charts import charts
 from meshinfer.extras.documents.pdf.columns import regions_of
 from meshinfer.extras.documents.pdf.doubts import has_values
@@ -14,7 +15,14 @@ from meshinfer.extras.documents.pdf.framed import framed_tables
 from meshinfer.extras.documents.pdf.frames import Rules, Stretch, stretches_of
 from meshinfer.extras.documents.pdf.right_to_left import is_right_to_left, logical
 from meshinfer.extras.documents.pdf.ruled import ruled_tables
-from meshinfer.extras.documents.pdf.spaced import PARAGRAPH_EMS, WORD_GAP_EMS, SpacedRows, lower_quartile
+from meshinfer.extras.documents.pdf.spaced import (
+    PARAGRAPH_EMS,
+    WORD_GAP_EMS,
+    SpacedRows,
+    lower_quartile,
+    with_signs_moved,
+)
+from meshinfer.extras.documents.pdf.statements import statements
 from meshinfer.extras.documents.pdf.tables import Span, TableText
 from meshinfer.extras.documents.pdf.words import (
     CJK,
@@ -33,7 +41,7 @@ _BESIDE_EMS = 2.5
 """Text beside a framed table is written first, up to a row that is further from the one above."""
 _CJK = re.compile(f"[{CJK}]")
 
-_Block = tuple[float, str | Sequence[Row]]
+_Block = tuple[float, str | SpacedRows]
 """The last baseline of a table, and its text. One between rules is read in its turn, as it may continue another."""
 
 
@@ -46,44 +54,58 @@ class PageWriter:
         self._is_mirrored = False
         self._levels: Sequence[Stretch] = ()
         self._uprights: Sequence[Stretch] = ()
+        self._captions = Captions((), ())
         self._tables: list[TableText] = []
 
-    def write(self, words: Sequence[Word], rules: Rules, shades: Rules) -> tuple[str, list[TableText]]:
-        """The text of a page's words that have one direction, and its tables. `shades` are the sides of filled boxes."""
+    def write(
+        self, words: Sequence[Word], rules: Rules, shades: Rules, curves: Rules, across: Sequence[Word]
+    ) -> tuple[str, list[TableText]]:
+        """The text of a page's words that have one direction, and its tables.
+
+        `shades` are the sides of filled boxes. `across` are turned lines, which are written only as cells of a drawn table.
+        """
         # Mirroring a right-to-left page gives its columns and cells their reading order.
         self._is_mirrored = is_right_to_left("".join(word.text for word in words))
         if self._is_mirrored:
             words = [word._replace(left=-word.right, right=-word.left) for word in words]
-            rules, shades = ([(-a, b, -c, d) for a, b, c, d in each] for each in (rules, shades))
-        self._tables = []
+            rules, shades, curves = ([(-a, b, -c, d) for a, b, c, d in each] for each in (rules, shades, curves))
+        words, self._tables = with_signs_moved(words), []
         self._levels, self._uprights = stretches_of(rules)
+        self._captions = Captions(words, [*rules, *curves])
         blocks: dict[Word, _Block] = {}
         taken: set[Word] = set()
 
-        def take(own: Sequence[Word], content: str | Sequence[Row]) -> None:
+        def take(own: Sequence[Word], content: str | SpacedRows) -> None:
             """One wide word holds the block's place in the reading order."""
             top, bottom = (edge(own, key=attrgetter("baseline")) for edge in (min, max))
             blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, content
             taken.update(own)
 
         for found in charts(words, rules, self._levels):
-            take(found, "\n".join("  ".join(map(self._text, cells_of(row))) for row in rows_of(found)))
-        for found in framed_tables(
-            [word for word in words if word not in taken], rules, shades, self._text, self._borders
-        ):
-            if isinstance(found, TableText):
+            take(found, self._labels(found))
+        free = [word for word in words if word not in taken]
+        for found in framed_tables(free, () if self._is_mirrored else across, rules, shades, self._text, self._borders):
+            if isinstance(found, TableText) and found.is_doubtful and self._captions.is_drawing(found.words):
+                take(found.words, self._labels([*filter(set(free).__contains__, found.words)]))
+            elif isinstance(found, TableText):
                 self._tables.append(found)
                 take(found.words, "\n".join(found.markdown()))
             else:
                 take(found, self._text_of(found, {}))
         if shades:  # stripes and a shaded header set rows off as rules do
             self._levels = stretches_of([*rules, *shades])[0]
+        for region in regions_of([word for word in words if word not in taken] if self._levels else ()):
+            for rows, count in statements(region, self._levels, self._text):
+                take([*chain(*rows)], self._spaced(rows, is_table=True, header_lines=count))
         for found in ruled_tables([word for word in words if word not in taken], self._levels):
-            take(found, rows_of(found))
+            take(found, self._spaced(rows_of(found), is_table=True))
         if self._tables:
             self._borders = max(self._tables, key=lambda table: table.words[0].baseline).borders
         words = [word for word in words if word not in taken] if taken else words
         return self._text_of(words, blocks), self._tables
+
+    def _labels(self, words: Sequence[Word]) -> str:
+        return "\n".join("  ".join(map(self._text, cells_of(row))) for row in rows_of(words))
 
     def _text_of(self, words: Sequence[Word], blocks: Mapping[Word, _Block]) -> str:
         texts: list[str] = []
@@ -100,16 +122,23 @@ class PageWriter:
                 ):
                     above += 1
                 texts.append(self._paragraphs(rows[:above]))
-                texts.append(content if isinstance(content, str) else self._paragraphs(content, is_table=True))
+                texts.append(content if isinstance(content, str) else self._written(content))
                 rows = rows[above:]
             texts.append(self._paragraphs(rows))
         return "\n\n".join(filter(None, texts))
 
-    def _paragraphs(self, rows: Sequence[Row], *, is_table: bool = False) -> str:
-        return "\n".join(self._lines(rows, is_table=is_table)).strip("\n") if rows else ""
+    def _spaced(self, rows: Sequence[Row], *, is_table: bool = False, header_lines: int = 0) -> SpacedRows:
+        levels, uprights, captions = self._levels, self._uprights, self._captions
+        return SpacedRows(rows, levels, uprights, self._text, captions, is_table=is_table, header_lines=header_lines)
 
-    def _lines(self, rows: Sequence[Row], *, is_table: bool) -> Iterator[str]:
-        spaced = SpacedRows(rows, self._levels, self._uprights, self._text, is_table=is_table)
+    def _paragraphs(self, rows: Sequence[Row]) -> str:
+        return self._written(self._spaced(rows)) if rows else ""
+
+    def _written(self, spaced: SpacedRows) -> str:
+        return "\n".join(self._lines(spaced)).strip("\n")
+
+    def _lines(self, spaced: SpacedRows) -> Iterator[str]:
+        rows = spaced.rows
         paragraph_ems = max(PARAGRAPH_EMS, 1.2 * lower_quartile(spaced.pitches[1:]) * (len(rows) > 12))
         margin = lower_quartile([row[0].left for row in rows])
         at, is_after_table = 0, False
@@ -121,7 +150,8 @@ class PageWriter:
                 is_after_table = True
                 continue
             texts = [*map(self._text, spaced.cells[at])]
-            if len(texts) > 3 and texts[0][:3].isalpha() and has_values(texts):  # a row whose table was not found
+            is_row = len(texts) > 3 and texts[0][:3].isalpha() and has_values(texts)  # its table was not found
+            if is_row and not self._captions.is_drawing(rows[at]):
                 self._tables.append(TableText([texts], rows[at], is_doubtful=True))
             if is_after_table or spaced.pitches[at] > paragraph_ems:
                 yield ""
@@ -130,19 +160,23 @@ class PageWriter:
             at, is_after_table = at + 1, False
 
     def _text(self, cell: Row) -> str:
-        words = cell[::-1] if self._is_mirrored else cell
-        parts = ["^" * _is_footnote_mark(*words[:2]) + words[0].text if len(words) > 1 else words[0].text]
-        for before, word in pairwise(words):
-            if word.left < before.right and before.left < word.right and _is_overprinted(before, word):
-                continue  # printed twice, to look bold
-            if not (word.text.isascii() and parts[-1][-1] == " "):
-                gap = gap_ems(word, before) if self._is_mirrored else gap_ems(before, word)
-                if gap < 0.5 and _CJK.match(word.text) and _CJK.match(before.text.rstrip()[-1]):
-                    parts[-1] = parts[-1].rstrip()  # justification widens the gaps between their characters
-                elif gap > WORD_GAP_EMS and parts[-1][-1] != " ":
-                    parts.append(" ")
-            parts.append(word.text)
-        return logical("".join(parts).strip(), is_on_right_to_left_page=self._is_mirrored)
+        return text_of(cell, is_mirrored=self._is_mirrored)
+
+
+def text_of(cell: Row, *, is_mirrored: bool = False) -> str:
+    words = cell[::-1] if is_mirrored else cell
+    parts = ["^" * _is_footnote_mark(*words[:2]) + words[0].text if len(words) > 1 else words[0].text]
+    for before, word in pairwise(words):
+        if word.left < before.right and before.left < word.right and _is_overprinted(before, word):
+            continue  # printed twice, to look bold
+        if not (word.text.isascii() and parts[-1][-1] == " "):
+            gap = gap_ems(word, before) if is_mirrored else gap_ems(before, word)
+            if gap < 0.5 and _CJK.match(word.text) and _CJK.match(before.text.rstrip()[-1]):
+                parts[-1] = parts[-1].rstrip()  # justification widens the gaps between their characters
+            elif gap > WORD_GAP_EMS and parts[-1][-1] != " ":
+                parts.append(" ")
+        parts.append(word.text)
+    return logical("".join(parts).strip(), is_on_right_to_left_page=is_mirrored)
 
 
 def _is_footnote_mark(word: Word, after: Word) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any
 
 import numpy as np
@@ -28,9 +28,9 @@ from meshinfer.extras.documents.document import (
 from meshinfer.extras.documents.pdf.doubts import has_repeated_header
 from meshinfer.extras.documents.pdf.glyphs import turned, words_of
 from meshinfer.extras.documents.pdf.graphics import Graphics
-from meshinfer.extras.documents.pdf.lines import PageWriter
+from meshinfer.extras.documents.pdf.lines import PageWriter, text_of
 from meshinfer.extras.documents.pdf.right_to_left import logical
-from meshinfer.extras.documents.pdf.words import UNORDERED, Word
+from meshinfer.extras.documents.pdf.words import UNORDERED, Row, Word, cells_of, rows_of
 from meshinfer.extras.documents.pictures import PAGE_SIDE, encoded
 
 _SCAN_SHARE = 0.8
@@ -160,18 +160,35 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
 def _written(directions: Mapping[int, Sequence[Word]], graphics: Graphics, writer: PageWriter) -> tuple[str, bool]:
     """The text of a page, and whether one of its tables may be misread."""
     texts, is_doubtful = list[str](), False
-    drawn = [np.array(each).reshape(-1, 2).T for each in (graphics.rules + graphics.sides, graphics.shade_sides())]
+    lines = graphics.rules + graphics.sides, graphics.shade_sides(), [*chain(*graphics.curves)]
+    drawn = [np.array(each).reshape(-1, 2).T for each in lines]
+    placed: set[int] = set()
     for direction, words in directions.items():
-        if not words:
+        if not (words := [word for word in words if word.order not in placed]):
             continue
         radians = math.radians(direction)
-        rules, shades = (np.stack(turned(x, y, radians), axis=1).reshape(-1, 4).tolist() for x, y in drawn)
-        text, tables = writer.write(words, rules, shades)
-        others = _centres({other: each for other, each in directions.items() if other != direction})
-        points = [turned(x, y, radians) for x, y in others] if tables else []
+        rules, shades, curves = (np.stack(turned(x, y, radians), axis=1).reshape(-1, 4).tolist() for x, y in drawn)
+        across = {} if texts else _lines_across(directions, direction)
+        text, tables = writer.write(words, rules, shades, curves, [*across])
+        orders = {word.order for table in tables for word in table.words}
+        placed |= {word.order for line, own in across.items() if line.order in orders for word in own}
+        others = {other: [w for w in each if w.order not in placed] for other, each in directions.items()}
+        points = [turned(x, y, radians) for x, y in _centres(others | {direction: []})] if tables else []
         texts.append(text)
         is_doubtful |= any(table.is_doubtful or table.is_near(points) for table in tables)
     return "\n\n".join(texts), is_doubtful
+
+
+def _lines_across(directions: Mapping[int, Sequence[Word]], direction: int) -> dict[Word, Row]:
+    """Each line at right angles to `direction`, as a word without width at its centre. Tables have such names."""
+    found: dict[Word, Row] = {}
+    for other in ((direction + 90) % 360, (direction + 270) % 360):
+        for line in chain(*map(cells_of, rows_of(directions.get(other, ())))):
+            first = line[0]
+            centre = turned((first.left + line[-1].right) / 2, first.centre[1], math.radians(other))
+            x, y = map(float, turned(*centre, math.radians(direction)))
+            found[Word(x, x, y + 0.3 * first.size, first.size, text_of(line) + " ", first.order)] = line
+    return found
 
 
 def _centres(directions: Mapping[int, Sequence[Word]]) -> list[tuple[float, float]]:

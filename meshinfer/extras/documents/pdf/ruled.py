@@ -8,11 +8,12 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, groupby, pairwise
 from math import inf
 
+from meshinfer.extras.documents.pdf.captions import is_caption
 from meshinfer.extras.documents.pdf.columns import regions_of
 from meshinfer.extras.documents.pdf.doubts import has_values, is_value
-from meshinfer.extras.documents.pdf.extents import HEADER_LINES
+from meshinfer.extras.documents.pdf.extents import HEADER_LINES, is_name_above
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch
-from meshinfer.extras.documents.pdf.spaced import has_cells, is_caption
+from meshinfer.extras.documents.pdf.spaced import has_cells
 from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, pitch_ems, right_edge, rows_of
 
 _MOST_STACKS = 20
@@ -55,7 +56,8 @@ def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[l
             if _goes_on(above[-1:], ys[own[0] - 1]):  # a header without a rule above it
                 if len(own) < 3 or not bands[own[0] - 1] or _goes_on(above[:-1], above[-1][0].baseline):
                     continue
-                parts = [above[-1:], *parts]
+                has_name = len(above) > 1 and is_name_above(*map(cells_of, above))
+                parts = [above[-1 - has_name :], *parts]
             if _has_values(parts[0][0]):  # its header is elsewhere
                 continue
             table = [*chain(*chain(*parts))]

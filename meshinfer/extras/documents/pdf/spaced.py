@@ -8,11 +8,20 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from itertools import chain, pairwise
+from itertools import chain
 from statistics import median
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_value, looks_misread, with_header_joined
-from meshinfer.extras.documents.pdf.extents import extents_of
+from meshinfer.extras.documents.pdf.captions import CAPTION, Captions, is_caption
+from meshinfer.extras.documents.pdf.doubts import (
+    NUMBER,
+    has_names,
+    has_records,
+    has_values,
+    is_value,
+    looks_misread,
+    with_header_joined,
+)
+from meshinfer.extras.documents.pdf.extents import Extent, extents_of
 from meshinfer.extras.documents.pdf.frames import Stretch
 from meshinfer.extras.documents.pdf.headers import with_header
 from meshinfer.extras.documents.pdf.tables import PageTable, Span, TableText, free_spans, is_flush, overlapped, span_of
@@ -25,6 +34,7 @@ from meshinfer.extras.documents.pdf.words import (
     gap_ems,
     pitch_ems,
     right_edge,
+    rows_of,
     split,
 )
 
@@ -34,12 +44,12 @@ _TABLE_GAP_EMS = 4.0
 """Rows that are further apart belong to different tables."""
 PARAGRAPH_EMS = 1.7
 """Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
+_CURRENCIES = ("$", "£", "€")
 _LIST_MARKER = re.compile(r"([^\w\s]|o|[(\[]?\w{1,3}[.)\]]|\d+(\.\d+)*\.|\[[ x]\]) ?")
-_CAPTION = re.compile(r"(tab|fig|exhibit)\w*\.? (\w?[\d.:–-]+|[IVX]+\b[.:]?)|(source|note)s?:", re.IGNORECASE)
 
 
 class SpacedRows:
-    """The rows of one region. `is_table`: rules have shown that they are one table."""
+    """The rows of one region. `is_table`: they are known to be one table, perhaps with `header_lines`."""
 
     def __init__(
         self,
@@ -47,18 +57,20 @@ class SpacedRows:
         levels: Sequence[Stretch],
         uprights: Sequence[Stretch],
         text: Callable[[Row], str],
+        captions: Captions,
         *,
-        is_table: bool,
+        is_table: bool = False,
+        header_lines: int = 0,
     ) -> None:
-        self._levels, self._uprights, self._text = levels, uprights, text
-        rows = [*map(_with_signs_moved, rows)]
+        self._levels, self._uprights, self._text, self._captions = levels, uprights, text, captions
+        self.rows = rows
         gaps = [*map(_gaps, rows)]
         self.pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False)]
         self.space_ems = lower_quartile([gap for row in gaps for gap in row if gap < 0.7] or [0.25])
         self.cells = [*map(self._cells, rows, gaps, strict=False)]
         self._is_whole = is_table and any(len(row) > 1 for row in self.cells)
         ranges = [(0, len(rows))] if self._is_whole else self._table_ranges(self.cells, self.pitches)
-        extents = extents_of(ranges, self.cells, levels, text)
+        extents = [Extent(0, header_lines, len(rows))] if header_lines else extents_of(ranges, self.cells, levels, text)
         self._extents = {extent.start: extent for extent in extents}
 
     def table_at(self, start: int, earlier: Sequence[Span]) -> tuple[TableText, Sequence[Span], int] | None:
@@ -79,13 +91,29 @@ class SpacedRows:
             is_next = any(each.end == start for each in self._extents.values()) and self.pitches[start] < 3
             is_doubtful |= is_next and len(earlier) == len(found.columns)  # one table may have been cut in two
         table = replace(table, rows=with_header_joined(table.rows))
+        is_doubtful |= has_values(table.rows[0]) and any(cell.startswith(_CURRENCIES) for cell in table.rows[0][2:])
         is_doubtful |= found.has_header and found.has_split_name()
         is_doubtful |= self._has_stray_row(start, end, found.columns) or self._has_parted_rules(table, found.columns)
         is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2) or looks_misread(table.rows)
-        if (is_doubtful and body == start and found.is_scattered()) or self._are_headings(start, end):
+        if (is_doubtful and not self._is_table(table, found, is_ruled=body > start)) or self._are_headings(start, end):
             return None
         is_doubtful |= self._has_labels_below(end, found.columns) and not any(map(has_values, table.rows))
         return replace(table, is_doubtful=is_doubtful), found.columns, end
+
+    def _is_table(self, table: TableText, found: PageTable, *, is_ruled: bool) -> bool:
+        """Whether unclear cells are a table at all. Figures, formulas, code and addresses have wide gaps too.
+
+        A table has a rule across it, a caption, a header, or several rows of values.
+        """
+        if self._captions.is_drawing(table.words):
+            return False
+        if is_ruled or found.has_rule():
+            return True
+        kind, rows = self._captions.kind_of(table.words), table.rows
+        is_figure = kind == "figure" and 2 * sum(map(all, rows)) < len(rows)
+        return not found.is_scattered() and (
+            kind == "table" or has_names(rows) or (has_records(rows) and not is_figure)
+        )
 
     def _has_labels_below(self, end: int, columns: Sequence[Span]) -> bool:
         """Whether the next two rows are left of the first column. They may be the row labels of a blank form."""
@@ -170,7 +198,7 @@ class SpacedRows:
             return [row]
         cells = split(row, lambda before, after: gap_ems(before, after) > least)
         is_list_item = len(cells) == 2 and len(cells[0]) == 1 and max(gaps) < 3 and _LIST_MARKER.fullmatch(row[0].text)
-        is_named = len(cells) == 2 and len(cells[1]) > 3 and _CAPTION.fullmatch(self._text(cells[0]))
+        is_named = len(cells) == 2 and len(cells[1]) > 3 and CAPTION.fullmatch(self._text(cells[0]))
         return [row] if is_list_item or is_named else cells
 
     def _is_loose(self, before: Word, after: Word) -> bool:
@@ -181,8 +209,10 @@ class SpacedRows:
         """Whether a row is a sentence, or a header with more columns, such as an invoice's below two addresses."""
         if len(row) == 1:
             return len(row[0]) > 3 and self._text(row[0]).endswith(".") and row[0][0].text[0].isupper()
-        if len(row) <= max(map(len, above)):
-            return False
+        if len(row) <= max(map(len, above)):  # a heading, a note or a page's foot cuts across the columns
+            columns = [*map(span_of, max(above, key=len))]
+            is_across = any(len(overlapped(cell, columns)) > 1 for cell in row)
+            return len(row) == 2 < min(len(above), len(columns)) and is_across and not is_value(self._text(row[1]))
         spans = [*map(span_of, chain(*above))]
         has_empty_corner = right_edge(row[0]) < min(spans)[0] and (
             len(above) == 1 or has_values([*map(self._text, row)])
@@ -263,18 +293,25 @@ def _is_above_values(cell: Row, rows: Sequence[list[Row]]) -> bool:
     )
 
 
-def _with_signs_moved(row: Row) -> Row:
-    """Move a currency sign from the left edge of its cell to its amount, so that it gets no column of its own."""
-    moved = [*row]
-    for at, (sign, amount) in enumerate(pairwise(row)):
-        is_sign = sign.text.strip() in ("$", "£") and (not at or gap_ems(row[at - 1], sign) > 0.45)
-        if is_sign and gap_ems(sign, amount) > 0.3 and NUMBER.fullmatch(amount.text):
-            moved[at] = sign._replace(left=amount.left - (sign.right - sign.left), right=amount.left)
-    return moved
-
-
-def is_caption(row: Row) -> bool:
-    return bool(_CAPTION.match(" ".join(word.text.strip() for word in row[:2])))
+def with_signs_moved(words: Sequence[Word]) -> Sequence[Word]:
+    """Move each currency sign from the left edge of its cell to its amount, so that it gets no column of its own."""
+    if not any(word.text.strip() in _CURRENCIES for word in words):
+        return words
+    moved: dict[Word, Word] = {}
+    for row in rows_of(words):
+        for before, sign, amount in zip([None, *row], row, row[1:], strict=False):
+            is_prefix = sign.text.strip() != "€" or not before or gap_ems(before, sign) > 0.45
+            is_amount = NUMBER.fullmatch(amount.text) or amount.text.strip() in "—–-"
+            is_behind = before and NUMBER.fullmatch(before.text) and gap_ems(before, sign) < 0.3
+            if (
+                sign.text.strip() in _CURRENCIES
+                and is_prefix
+                and is_amount
+                and not is_behind
+                and gap_ems(sign, amount) > 0.3
+            ):
+                moved[sign] = sign._replace(left=amount.left - (sign.right - sign.left), right=amount.left)
+    return [moved.get(word, word) for word in words]
 
 
 def has_cells(row: Row) -> bool:

@@ -10,7 +10,7 @@ from itertools import chain, groupby, pairwise
 from math import inf
 from statistics import median_high
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_numeric
+from meshinfer.extras.documents.pdf.doubts import NUMBER, has_values, is_numeric, is_value
 from meshinfer.extras.documents.pdf.words import (
     HALF_LINE_EMS,
     UNORDERED,
@@ -33,6 +33,8 @@ _ALIGNED_POINTS = 1.0
 """Edges that are nearer count as aligned. Glyphs' boxes differ by up to this much."""
 _WRAP_EMS = 1.8
 """Lines that are further apart are not one wrapped cell. A line spacing of 1.5 gives 1.73."""
+_CLOSE_SHARE = 0.8
+"""Lines that are nearer than this share of the usual distance may be one row. Raising it joins separate rows."""
 _HEADER_LINES = 5
 _NOTATION = re.compile(r"[;{}]$|^[^=]{1,30} = ")
 """The end of a statement, or an equation."""
@@ -113,7 +115,7 @@ class PageTable:
         return cls(columns, [_placed(line, columns, is_loose) for line in lines], text)
 
     def read(self) -> TableText:
-        groups = self._with_descriptions_joined(_with_centred_joined(self._rows()))
+        groups = self._with_labels_joined(self._with_descriptions_joined(_with_centred_joined(self._rows())))
         for at in range(self.has_header, len(groups) - 1):
             if self._is_section(groups[at]):
                 groups[at] = [sorted(groups[at][0], key=len, reverse=True)]  # its name moves to the first column
@@ -123,12 +125,12 @@ class PageTable:
         is_doubtful |= self._has_inner_header(body) or self._has_close_rows(body) or any(map(self._may_be_rows, body))
         return TableText(rows, [word for line in self.lines for word in chain(*line)], is_doubtful and len(rows) > 2)
 
+    def has_rule(self) -> bool:
+        return self._is_ruled(self.lines[0], self.lines[-1])
+
     def is_scattered(self) -> bool:
         """Whether the lines look like code, a formula or a diagram rather than a table."""
         lines = [line for line in self.lines if sum(map(bool, line)) > 1]
-        top, bottom = (max(self.lines[at])[0].baseline for at in (0, -1))
-        if any(top < rule < bottom for rule in self.rules):
-            return False
         columns = [[*map(span_of, filter(None, cells))] for cells in zip(*lines, strict=True)]
         flush = sum(is_flush(*pair) for column in columns for pair in pairwise(column))
         with_values = sum(has_values([*map(self.text, filter(None, line))]) for line in lines)
@@ -148,7 +150,8 @@ class PageTable:
         """Whether a cell may hold parts of its neighbours."""
         apart = [(a.text, b.text) for a, b in pairwise(cell) if gap_ems(a, b) > 0.45 and a.text.rstrip()[-1:] != ":"]
         has_two_numbers = any(all(map(NUMBER.fullmatch, pair)) for pair in apart)
-        spans_columns = len(overlapped(cell, self.columns)) > 1 and any(line[1:])
+        is_label = cell is next(filter(None, line)) and not (apart or is_value(cell[-1].text.strip()))
+        spans_columns = len(overlapped(cell, self.columns)) > 1 and any(line[1:]) and not is_label
         return has_two_numbers or spans_columns or has_overlap(cell) or len(cells_of(cell, 2)) > 1
 
     def _is_section(self, lines: Sequence[_Line]) -> bool:
@@ -182,10 +185,10 @@ class PageTable:
         """Whether two rows may be one, or share a cell: they are nearer than the others, and no column has two numbers."""
         pairs = [(above[-1], row[0]) for above, row in pairwise(rows)]
         pitches = [pitch_ems([*chain(*above)], [*chain(*line)]) for above, line in pairs]
-        least = 0.8 * median_high(pitches or [0])
+        least = _CLOSE_SHARE * median_high(pitches or [0])
         return any(
             pitch < least
-            and not any(max(above)[0].baseline < rule < max(line)[0].baseline for rule in self.rules)
+            and not self._is_ruled(above, line)
             and all(self._has_one_number([*filter(None, cell)]) for cell in zip(*first, *second, strict=True))
             for pitch, (above, line), (first, second) in zip(pitches, pairs, pairwise(rows), strict=True)
         )
@@ -199,7 +202,7 @@ class PageTable:
     def _rows(self) -> Iterator[Sequence[_Line]]:
         """The lines of each row."""
         bands = self._bands()
-        if len(bands) > 3 and all(map(self._may_be_row, bands)):
+        if len(bands) > 2 and all(map(self._may_be_row, bands)):
             yield from bands
             return
         labelled = [*map(self._labelled, bands)]
@@ -308,6 +311,28 @@ class PageTable:
             )
             found += [own] if is_one else rows[start:end]
         return found
+
+    def _with_labels_joined(self, rows: Sequence[Sequence[_Line]]) -> list[Sequence[_Line]]:
+        """Join a line that has only a label to the row beside it, if they are nearer than rows are."""
+        pitches = [pitch_ems([*chain(*above[-1])], [*chain(*row[0])]) for above, row in pairwise(rows)]
+        least = min(_WRAP_EMS, _CLOSE_SHARE * median_high(pitches or [0]))
+        found = [rows[0]]
+        for row, pitch, after in zip(rows[1:], pitches, [*pitches[1:], inf], strict=False):
+            above, line = found[-1][-1], row[0]
+            is_near = pitch < least and above[0] and line[0] and not self._is_ruled(above, line)
+            is_end = is_near and not any(chain(*(each[1:] for each in row))) and pitch < _CLOSE_SHARE * after
+            is_end = is_end and line[0][0].left > above[0][0].left - _ALIGNED_POINTS  # a heading stands further left
+            is_start = (
+                is_near and not any(chain(*(each[1:] for each in found[-1]))) and not self.text(above[0]).endswith(":")
+            )
+            if is_end or (is_start and self._is_wrapped([above[0], line[0]], self.columns[0])):
+                found[-1] = [*found[-1], *row]
+            else:
+                found.append(row)
+        return found
+
+    def _is_ruled(self, above: _Line, line: _Line) -> bool:
+        return any(max(above)[0].baseline < rule < max(line)[0].baseline for rule in self.rules)
 
     def _is_one_row(self, lines: Sequence[_Line], is_header: bool) -> bool:
         """Tell wrapped cells from a table that was written column by column, or a form whose entries come last."""
@@ -436,7 +461,12 @@ def _placed(line: _Line, columns: Sequence[Span], is_loose: _IsBorder) -> _Line:
     """The words of each column. A cell that spans several is split where another seems to begin."""
 
     def is_border(before: Word, after: Word) -> bool:
-        return is_loose(before, after) or any(abs(after.left - left) < _ALIGNED_POINTS for left, _ in columns)
+        are_numbers = all(NUMBER.fullmatch(word.text.strip()) for word in (before, after))
+        return (
+            is_loose(before, after)
+            or any(abs(after.left - left) < _ALIGNED_POINTS for left, _ in columns)
+            or (are_numbers and _column_for([before], columns) != _column_for([after], columns))
+        )
 
     placed: _Line = [[] for _ in columns]
     for cell in line:
