@@ -74,7 +74,7 @@ def is_numeric(column: Sequence[str]) -> bool:
     return 2 * sum(map(bool, map(NUMBER.fullmatch, column))) > sum(map(bool, column))
 
 
-def looks_misread(rows: _Rows) -> bool:
+def looks_misread(rows: _Rows, *, has_ruled_rows: bool = False) -> bool:
     """Whether a table's text shows a fault. Two rows are too few to tell, and are often a letter's head."""
     header, *body = rows
     if len(body) < 2 or (len(header) == 2 and all(len(row[0]) < 2 for row in rows)):  # the latter is a list
@@ -95,7 +95,11 @@ def looks_misread(rows: _Rows) -> bool:
         or (
             half > 1 and are_numbers == [False, *[True] * (half - 1)] * 2 and not any(map(is_value, columns[half]))
         )  # two tables side by side
-        or any(_is_rest_of(*pair, are_numbers) for pair in pairwise(rows) if not (is_lower_case and all(pair[1])))
+        or any(
+            _is_rest_of(*pair, are_numbers)
+            for pair in pairwise(rows)
+            if not (has_ruled_rows or (is_lower_case and all(pair[1])))
+        )
     )
 
 

@@ -64,6 +64,8 @@ def extents_of(
             otherwise, is_open = (start, cuts[0]), True
         extent = Extent(*(otherwise if is_open else next(headers, otherwise)), end)
         extent = _with_name_above(extent, cuts, rows)
+        if extent.start + 1 < extent.body and is_caption(rows[extent.start][0]):  # it stands within the table's frame
+            extent = extent._replace(start=extent.start + 1)
         while found and found[-1].end > extent.start:
             found.pop()
         found.append(_with_second_level(extent, cuts, rows, values_in))

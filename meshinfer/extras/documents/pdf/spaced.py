@@ -87,6 +87,7 @@ class SpacedRows:
             table, found = headed
         else:
             is_headless = any(map(is_value, table.rows[0][1:])) and found.columns is not earlier
+            is_headless &= not all(row[0].endswith(":") for row in table.rows)  # each row is a name and its value
             is_doubtful = body > start + 1 or (is_headless and len(found.columns) > 2)
             is_next = any(each.end == start for each in self._extents.values()) and self.pitches[start] < 3
             is_doubtful |= is_next and len(earlier) == len(found.columns)  # one table may have been cut in two
@@ -94,7 +95,8 @@ class SpacedRows:
         is_doubtful |= has_values(table.rows[0]) and any(cell.startswith(_CURRENCIES) for cell in table.rows[0][2:])
         is_doubtful |= found.has_header and found.has_split_name()
         is_doubtful |= self._has_stray_row(start, end, found.columns) or self._has_parted_rules(table, found.columns)
-        is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2) or looks_misread(table.rows)
+        is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2)
+        is_doubtful |= looks_misread(table.rows, has_ruled_rows=found.has_ruled_rows())
         if (is_doubtful and not self._is_table(table, found, is_ruled=body > start)) or self._are_headings(start, end):
             return None
         is_doubtful |= self._has_labels_below(end, found.columns) and not any(map(has_values, table.rows))
@@ -107,9 +109,9 @@ class SpacedRows:
         """
         if self._captions.is_drawing(table.words):
             return False
+        kind, rows = self._captions.kind_of(table.words), table.rows
         if is_ruled or found.has_rule():
             return True
-        kind, rows = self._captions.kind_of(table.words), table.rows
         is_figure = kind == "figure" and 2 * sum(map(all, rows)) < len(rows)
         return not found.is_scattered() and (
             kind == "table" or has_names(rows) or (has_records(rows) and not is_figure)

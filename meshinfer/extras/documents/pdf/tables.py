@@ -128,6 +128,10 @@ class PageTable:
     def has_rule(self) -> bool:
         return self._is_ruled(self.lines[0], self.lines[-1])
 
+    def has_ruled_rows(self) -> bool:
+        """Whether a rule stands between any two rows."""
+        return len(bands := self._bands()) > 2 and all(map(self._may_be_row, bands))
+
     def is_scattered(self) -> bool:
         """Whether the lines look like code, a formula or a diagram rather than a table."""
         lines = [line for line in self.lines if sum(map(bool, line)) > 1]
@@ -136,7 +140,9 @@ class PageTable:
         with_values = sum(has_values([*map(self.text, filter(None, line))]) for line in lines)
         with_signs = sum(bool(_NOTATION.search(self.text([*chain(*line)]))) for line in self.lines)
         is_unaligned = sum(map(all, lines)) < 2 and 4 * flush < sum(map(len, columns))
-        return with_values < 3 and (is_unaligned or 2 * with_signs > len(self.lines))
+        pitches = [pitch_ems([*chain(*above)], [*chain(*line)]) for above, line in pairwise(self.lines)]
+        is_stacked = 2 * sum(pitch < HALF_LINE_EMS for pitch in pitches) > len(pitches)  # as fractions and indexes are
+        return with_values < 3 and (is_unaligned or is_stacked or 2 * with_signs > len(self.lines))
 
     def has_split_name(self) -> bool:
         """Whether the header of an empty column may be the end of the header to its left."""
@@ -202,7 +208,7 @@ class PageTable:
     def _rows(self) -> Iterator[Sequence[_Line]]:
         """The lines of each row."""
         bands = self._bands()
-        if len(bands) > 2 and all(map(self._may_be_row, bands)):
+        if self.has_ruled_rows():
             yield from bands
             return
         labelled = [*map(self._labelled, bands)]
