@@ -53,6 +53,7 @@ HALF_FILLED = (*SHOPS[:2], *FORM[2:])
 OWNERS = (("Town", "Shop", "Owner"), *(("Bonn", "north", "al"), ("", "south", "bo")) * 4)
 STEPS = (("Step", "Kind", "Result"), ("one", "short", "head"), ("two", "long", "tail"), ("six", "wide", "none"))
 NOTES = (("Key", "Use"), ("Size", "Bytes"), ("Name", "Text"), ("Kind", "Code"))
+CONTACT = (("Phone:", "496", "Acme"), ("Fax:", "497", "Bonn"), ("Room:", "12", "Germany"))
 GROUPS = cells(YEARS) + at(200, 720, "May") + at(400, 720, "June")
 RIGHT: dict[str, tuple[str, _Rows]] = {
     "two frames": (cells(BOTH) + "45 635 150 80 re S 245 635 150 80 re S", (*STAFF, *STOCK)),
@@ -253,7 +254,6 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         cells([SHOPS[0], ("", "euros", "pounds"), *SHOPS[1:]]) + levels(45, 300, 715, 695, 615),
         (("", "Sales euros", "Costs pounds"), *SHOPS[1:]),
     ),
-    "a rule between groups and their columns": (GROUPS + levels(45, 480, 735, 715, 695, 655), NESTED),
     "a second unit in brackets": (
         cells([SHOPS[0], ("North", "9", "7"), ("side", "(3)", "(2)"), *SHOPS[2:]])
         + levels(45, 345, 715, 695, 655, 635, 615)
@@ -333,6 +333,11 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         + uprights(655, 715, 45, 145, 245),
         (("No", "Shop"), ("1", "North"), ("2", "South")),
     ),
+    "a caption within the frame": (
+        at(50, 720, "Table 1: All of our shops") + cells(SHOPS) + levels(45, 300, 735, 695),
+        SHOPS,
+    ),
+    "names with their values": (cells(CONTACT), CONTACT),
     "a footnote's mark before an amount": (
         cells(STAFF) + "BT /F 7 Tf 143 684 Td (2) Tj ET ",
         (STAFF[0], ("Anna", "^2 12"), *STAFF[2:]),
@@ -387,6 +392,7 @@ UNCLEAR = {
     + "BT /F 1 Tf 147 680 Td (14) Tj ET "
     + levels(45, 245, *range(635, 716, 20))
     + uprights(635, 715, 45, 145, 245),
+    "a rule between groups and their columns": GROUPS + levels(45, 480, 735, 715, 695, 655),
     "side by side": cells(BOTH),
     "groups of unequal width without rules": cells([("Shop", "A", "B", "C", "D"), *YEARS[1:]])
     + at(150, 720, "May")

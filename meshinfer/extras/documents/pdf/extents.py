@@ -68,7 +68,7 @@ def extents_of(
             extent = extent._replace(start=extent.start + 1)
         while found and found[-1].end > extent.start:
             found.pop()
-        found.append(_with_second_level(extent, cuts, rows, values_in))
+        found.append(extent)
     return found
 
 
@@ -85,18 +85,6 @@ def is_name_above(row: Sequence[Row], header: Sequence[Row]) -> bool:
     name, *others = row
     is_above = right_edge(header[0]) < name[0].left < right_edge(header[-1]) and pitch_ems(name, header[0]) < 2
     return not others and is_above and len(name) < 5 and name[0].text[0].isupper() and not is_caption(name)
-
-
-def _with_second_level(
-    extent: Extent, cuts: Sequence[int], rows: Sequence[list[Row]], values_in: Callable[[int, int], int]
-) -> Extent:
-    """Extend a two-level header to the second rule, if the first rule only separates the two levels."""
-    start, body, end = extent
-    below = next((cut for cut in cuts if start < body < cut <= min(body + 2, end - 2)), 0)
-    if not below or values_in(start, below) or values_in(below, below + 2) < 2:
-        return extent
-    groups, columns = max(map(len, rows[start:body])), max(map(len, rows[body:below]))
-    return Extent(start, below, end) if groups + 1 < columns else extent
 
 
 def _header_start(rows: Sequence[list[Row]], body: int, least: int) -> int:

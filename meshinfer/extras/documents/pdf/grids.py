@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, combinations, groupby, pairwise, product
 
@@ -22,7 +22,6 @@ from meshinfer.extras.documents.pdf.words import (
     cells_of,
     gap_ems,
     has_overlap,
-    pitch_ems,
     rows_of,
 )
 
@@ -186,7 +185,7 @@ class _Grid:
                 found.append([self._body_text(row.get(column), band, column) for column in self._columns])
                 is_doubtful |= self._may_be_rows(row) or self._may_share_label(row)
         words = [word for cell in self._cells for word in cell.words]
-        is_doubtful |= any(map(self._overflows, self._cells)) or (depth > 0 and _has_two_rows(rows[0].values()))
+        is_doubtful |= any(map(self._overflows, self._cells))
         # Word leaves the names of bookmarks in cells, too small to see.
         is_doubtful |= any(word.size < 0.2 * cell.lines[-1][-1].size for cell in self._cells for word in cell.words)
         # A first band with lists of numbers is no header.
@@ -351,11 +350,6 @@ def _even_lines(row: dict[int, _Cell]) -> int:
         return 0
     orders = [[word.order for word in chain(*line)] for line in zip(*lines, strict=True)]
     return len(orders) * all(max(above) < min(line) for above, line in pairwise(orders))
-
-
-def _has_two_rows(cells: Iterable[_Cell]) -> bool:
-    """Whether several cells of a header have an empty line, below which a row may stand."""
-    return sum(any(pitch_ems(*pair) > 2 for pair in pairwise(cell.lines)) for cell in cells) > 1
 
 
 def _has_corridor(cell: _Cell) -> bool:

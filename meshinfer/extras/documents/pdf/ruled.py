@@ -49,9 +49,7 @@ def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[l
                 if apart and not any(map(has_cells, parts[-1][apart[0] :])):
                     parts[-1] = parts[-1][: apart[0]]
             if _goes_on([*chain(*bands[own[-1] + 1 :])][:1], ys[own[-1]]):
-                if len(own) < 3 or not (last := _open_row(bands[own[-1] + 1], border)):
-                    continue
-                parts.append(last)
+                continue
             above = [*chain(*bands[: own[0]])][-2:]
             if _goes_on(above[-1:], ys[own[0] - 1]):  # a header without a rule above it
                 if len(own) < 3 or not bands[own[0] - 1] or _goes_on(above[:-1], above[-1][0].baseline):
@@ -76,17 +74,6 @@ def _has_values(row: Row) -> bool:
 def _first_border(rows: Sequence[Row]) -> float:
     """Where the second column begins."""
     return min((cells[1][0].left for cells in map(cells_of, rows) if len(cells) > 1), default=-inf)
-
-
-def _open_row(rows: Sequence[Row], border: float) -> list[Row]:
-    """The lines of a last row without a rule below it. They end at a wide gap, or where text crosses the `border`."""
-    found: list[Row] = []
-    for row in rows:
-        is_across = any(cell[0].left < border - row[0].size < border < right_edge(cell) for cell in cells_of(row, 0.36))
-        if is_across or is_caption(row) or (found and pitch_ems(found[-1], row) > _PADDING_EMS):
-            break
-        found.append(row)
-    return found if len(found) > 1 and not any(map(_has_values, found)) else []
 
 
 def _fits(rows: Sequence[Row], top: float, bottom: float, left: float, right: float) -> bool:

@@ -94,7 +94,7 @@ class SpacedRows:
         table = replace(table, rows=with_header_joined(table.rows))
         is_doubtful |= has_values(table.rows[0]) and any(cell.startswith(_CURRENCIES) for cell in table.rows[0][2:])
         is_doubtful |= found.has_header and found.has_split_name()
-        is_doubtful |= self._has_stray_row(start, end, found.columns) or self._has_parted_rules(table, found.columns)
+        is_doubtful |= self._has_stray_row(start, end, found.columns)
         is_doubtful = table.is_doubtful or (is_doubtful and len(table.rows) > 2)
         is_doubtful |= looks_misread(table.rows, has_ruled_rows=found.has_ruled_rows())
         if (is_doubtful and not self._is_table(table, found, is_ruled=body > start)) or self._are_headings(start, end):
@@ -161,19 +161,6 @@ class SpacedRows:
             if (has_cells or is_above_values) and len(overlapped(row, columns)) >= min(2, len(columns) - 1):
                 return True
         return False
-
-    def _has_parted_rules(self, table: TableText, columns: Sequence[Span]) -> bool:
-        """Whether rules end between two columns, where the labels of another table begin."""
-        top, bottom = (edge(word.baseline for word in table.words) for edge in (min, max))
-        rules = [rule for rule in self._levels if top < rule.at < bottom]
-        return any(
-            any(rule.start < columns[0][1] and columns[at - 1][0] < rule.end < columns[at][0] for rule in rules)
-            and any(
-                columns[at - 1][1] < rule.start < columns[at][1] and columns[at + 1][0] < rule.end for rule in rules
-            )
-            and not NUMBER.fullmatch(table.rows[-1][at])
-            for at in range(2, len(columns) - 1)
-        )
 
     def _placed(self, rows: Sequence[list[Row]], earlier: Sequence[Span]) -> PageTable | None:
         is_sure = self._is_whole and len(rows) == len(self.cells)
