@@ -76,7 +76,7 @@ def _with_name_above(extent: Extent, cuts: Sequence[int], rows: Sequence[list[Ro
     """Add a lone name above a header, unless a rule across the table sets it off as a title."""
     start, body, end = extent
     body = start + 1 if body == start and start + 1 in cuts else body
-    is_name = 0 < start < body and start not in cuts and is_name_above(rows[start - 1], rows[start])
+    is_name = 0 < start < body < end and start not in cuts and is_name_above(rows[start - 1], rows[start])
     return Extent(start - 1, body, end) if is_name else extent
 
 
