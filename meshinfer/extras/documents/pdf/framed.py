@@ -6,6 +6,7 @@ from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from meshinfer.extras.documents.pdf.captions import is_caption
 from meshinfer.extras.documents.pdf.doubts import has_values
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Rules, TableFrame, frames_of, stretches_of
 from meshinfer.extras.documents.pdf.grids import grids_in
@@ -96,7 +97,14 @@ def _with_adjacent_rows(
             middle, size, cells = row[0].centre[1], row[0].size, cells_of(row)
             is_near = side < 0 and not index and abs(middle - edge) < _ADJACENT_EMS * size and len(cells) == 1
             is_centred = abs(row[0].left + row[-1].right - xs[0] - xs[-1]) < 4 * size  # as a title is
-            is_cut |= is_near and not is_centred and len(xs) > 3 and xs[1] < row[0].left and row[0].text[0].isupper()
+            is_cut |= (
+                is_near
+                and not is_centred
+                and len(xs) > 3
+                and xs[1] < row[0].left
+                and row[0].text[0].isupper()
+                and not is_caption(row)
+            )
             if (distance_ems := abs(middle - edge) / size) > 2 * _ADJACENT_EMS or len(cells) < 2:
                 break
             if any(each.holds(row[0]) for each in others):

@@ -38,10 +38,14 @@ def with_header(
         walls = walls if line is not lines[-1] else []
         groups = [_walled(cell, line, walls, columns) or _group(cell, line, inner, columns) for cell in line]
         if not any(groups):
+            below = [*chain(*lines[index + 1 :])]
             skipped = int(_columns_for(line[0], columns) == [0])
-            found = _repeating_groups(line[skipped:], lines[-1], body) if line is not lines[-1] else []
-            found = found or _centred_groups(line[skipped:], [*chain(*lines[index + 1 :])], columns)
-            groups = groups[:skipped] + found if found else groups
+            # Names above the first of those below them head single columns.
+            single = max(skipped, sum(cell[-1].right < min(below, default=cell)[0].left for cell in line))
+            if below and (found := _repeating_groups(line[single:], lines[-1], body)):
+                groups = groups[:single] + found
+            elif found := _centred_groups(line[skipped:], below, columns):
+                groups = groups[:skipped] + found
         for cell, group in zip(line, groups, strict=True):
             for piece in [cell] if group else _pieces(cell, columns, is_loose):
                 own = group or _columns_for(piece, columns)

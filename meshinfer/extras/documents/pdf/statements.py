@@ -32,58 +32,72 @@ _SECTION_LINES = 3
 def statements(
     rows: Sequence[Row], levels: Sequence[Stretch], text: Callable[[Row], str]
 ) -> Iterator[tuple[Sequence[Row], int]]:
-    """The rows of each table, and how many of them are its header. The header has a rule below it, but none above."""
-    cells = [*map(cells_of, rows)]
-    has_amounts = [len(row) > 1 and _are_amounts([*map(text, row[1:])]) for row in cells]
-    pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False), inf]
+    """The rows of each table, and how many of them are its header."""
+    page, end = _Rows(rows, levels, text), 0
+    for first, cells in enumerate(page.cells):
+        if first >= end and page.has_amounts[first] and not is_value(text(cells[0])):
+            taken, (end, border) = end, page.body_end(first)
+            if header := page.header(range(taken, first), end, border):
+                yield rows[header.start : end], len(header)
 
-    def rules_above(at: int) -> list[Stretch]:
-        """The rules between a row and the one before it, which may be missing."""
-        below, above = rows[min(at, len(rows) - 1)][0], rows[max(at - 1, 0)][0]
-        reach = _HEADER_EMS * below.size
-        bottom = below.centre[1] if at < len(rows) else below.baseline + reach
-        top = max(above.baseline if at else -inf, bottom - reach)
-        return [
-            rule
-            for rule in levels
-            if top < rule.at < bottom and rule.start < right_edge(rows[first]) and label[0].left < rule.end
-        ]
 
-    def is_ruled_across(at: int) -> bool:
-        return any(rule.start < label[0].right and border < rule.end for rule in rules_above(at))
+class _Rows:
+    def __init__(self, rows: Sequence[Row], levels: Sequence[Stretch], text: Callable[[Row], str]) -> None:
+        self._rows, self._levels = rows, levels
+        self._pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False), inf]
+        self.cells = [*map(cells_of, rows)]
+        self.has_amounts = [len(row) > 1 and _are_amounts([*map(text, row[1:])]) for row in self.cells]
 
-    end = 0
-    for first, (label, *amounts) in enumerate(cells):
-        if first < end or not has_amounts[first] or is_value(text(label)):
-            continue
-        taken, end, border = end, first + 1, amounts[0][0].left
-        for at in range(first + 1, len(rows)):
-            if pitches[at] > _BODY_EMS or at - end > _SECTION_LINES:
+    def body_end(self, first: int) -> tuple[int, float]:
+        """The end of the body whose `first` row of amounts is given, and the left edge of its amounts."""
+        end, border = first + 1, self.cells[first][1][0].left
+        for at in range(first + 1, len(self._rows)):
+            row, cells = self._rows[at], self.cells[at]
+            if self._pitches[at] > _BODY_EMS or at - end > _SECTION_LINES:
                 break
-            if has_amounts[at] and rows[at][-1].left > right_edge(label):
-                end, border = at + 1, min(border, cells[at][1][0].left)
-            elif len(cells[at]) > 1 or right_edge(rows[at]) > border or is_caption(rows[at]):
+            if self.has_amounts[at] and row[-1].left > right_edge(self.cells[first][0]):
+                end, border = at + 1, min(border, cells[1][0].left)
+            elif len(cells) > 1 or right_edge(row) > border or is_caption(row):
                 break
-        body = first
-        while body > max(taken, first - _SECTION_LINES) and right_edge(rows[body - 1]) < border:
+        return end, border
+
+    def header(self, free: range, end: int, border: float) -> range | None:
+        """The header among the `free` rows above the first amounts. It has a rule below it.
+
+        None if a rule across the table stands above it, or rows may be left out. Rules then show the table better.
+        """
+        rows, cells, pitches = self._rows, self.cells, self._pitches
+        body = first = free.stop
+        while body > max(free.start, first - _SECTION_LINES) and right_edge(rows[body - 1]) < border:
             body -= 1
-        if body == taken or len(cells[body - 1]) < 2 or pitches[body] > _BODY_EMS or sum(has_amounts[first:end]) < 2:
-            continue
-        start, left = (
-            body - 1,
-            min(border, *(cell[0].left for cell in cells[body - 1] if cell[0].left > right_edge(label)), inf),
-        )
-        while start > taken and pitches[start] < _HEADER_EMS and _is_header(cells[start - 1], right_edge(label), left):
-            if len(cells[start - 1]) == 1 and len(rows[start - 1]) > 3 and not rules_above(start):
+        if body == free.start or len(cells[body - 1]) < 2 or pitches[body] > _BODY_EMS or end == first + 1:
+            return None
+        start, label_end = body - 1, right_edge(cells[first][0])
+        left = min([border, *(cell[0].left for cell in cells[start] if cell[0].left > label_end)])
+        while start > free.start and pitches[start] < _HEADER_EMS and _is_header(cells[start - 1], label_end, left):
+            if len(cells[start - 1]) == 1 and len(rows[start - 1]) > 3 and not self._rules_above(start, first):
                 break  # a title, as the name of a group is underlined
             start -= 1
-        is_cut = start > taken + 1 and len(cells[start - 2]) > 1 and pitches[start - 1] + pitches[start] < _HEADER_EMS
+
+        def is_ruled_across(at: int) -> bool:
+            return any(rule.start < rows[first][0].right and border < rule.end for rule in self._rules_above(at, first))
+
+        is_cut = start - 2 in free and len(cells[start - 2]) > 1 and sum(pitches[start - 1 : start + 1]) < _HEADER_EMS
         goes_on = pitches[end] < _HEADER_EMS and (
             len(cells[end]) > 2 or rows[end][0].left > border or is_ruled_across(end + 1)
         )
-        is_framed = any(map(is_ruled_across, range(start, body)))
-        if rules_above(body) and not (is_cut or goes_on or is_framed or any(has_amounts[start:body])):
-            yield rows[start:end], body - start
+        is_other = any(self.has_amounts[at] or is_ruled_across(at) for at in range(start, body))
+        return range(start, body) if self._rules_above(body, first) and not (is_cut or goes_on or is_other) else None
+
+    def _rules_above(self, at: int, model: int) -> list[Stretch]:
+        """The rules between a row and the one before it, beside the row `model`. Either of the two may be missing."""
+        rows = self._rows
+        below = rows[min(at, len(rows) - 1)][0]
+        reach = _HEADER_EMS * below.size
+        bottom = below.centre[1] if at < len(rows) else below.baseline + reach
+        top = max(rows[at - 1][0].baseline if at else -inf, bottom - reach)
+        left, right = rows[model][0].left, right_edge(rows[model])
+        return [rule for rule in self._levels if top < rule.at < bottom and rule.start < right and left < rule.end]
 
 
 def _are_amounts(cells: Sequence[str]) -> bool:

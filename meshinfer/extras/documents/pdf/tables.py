@@ -69,7 +69,10 @@ class TableText:
         """Whether several points lie in the table or just above it, where rotated headers stand."""
         left, right, size = min(self.words).left, right_edge(self.words), self.words[0].size
         top, bottom = (edge(word.baseline for word in self.words) for edge in (min, max))
-        return sum(left - 2 * size < x < right and top - 5 * size < y < bottom for x, y in points) > 1
+        return (
+            len(self.rows) > 2
+            and sum(left - 2 * size < x < right and top - 5 * size < y < bottom for x, y in points) > 1
+        )
 
     def markdown(self) -> list[str]:
         header, *body = ("| " + " | ".join(text.replace("|", r"\|") for text in row) + " |" for row in self.rows)
