@@ -337,6 +337,10 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         at(50, 720, "Table 1: All of our shops") + cells(SHOPS) + levels(45, 300, 735, 695),
         SHOPS,
     ),
+    "a label in lower case between rules": (
+        cells([*NOTES[:2], ("others", ""), *NOTES[2:]]) + levels(45, 300, *range(615, 716, 20)),
+        (*NOTES[:2], ("others", ""), *NOTES[2:]),
+    ),
     "names with their values": (cells(CONTACT), CONTACT),
     "a footnote's mark before an amount": (
         cells(STAFF) + "BT /F 7 Tf 143 684 Td (2) Tj ET ",
@@ -354,6 +358,13 @@ NO_TABLES = {
     + at(111, 492, "2")
     + at(150, 492, "d")
     + at(300, 500, "e"),
+    "fractions": "".join(
+        at(x, y, text)
+        for x, y, text in (
+            *((50, 500, "r"), (150, 508, "a + b"), (150, 492, "n + 1"), (250, 500, "=")),
+            *((350, 508, "2"), (350, 492, "1 - m"), (450, 500, ".")),
+        )
+    ),
     "a listing": cells(
         [("1", "if a {"), ("2", "", "b = 1;"), ("3", "", "c = 2;"), ("4", "}")], (50, 80, 130), range(500, 0, -20)
     ),
@@ -393,6 +404,8 @@ UNCLEAR = {
     + levels(45, 245, *range(635, 716, 20))
     + uprights(635, 715, 45, 145, 245),
     "a rule between groups and their columns": GROUPS + levels(45, 480, 735, 715, 695, 655),
+    "prices without a header": cells([("1", "Kettle", "", "30.00"), ("", "Tax", "", "6.00"), ("", "Sum", "", "36.00")])
+    + at(250, 700, "red"),
     "side by side": cells(BOTH),
     "groups of unequal width without rules": cells([("Shop", "A", "B", "C", "D"), *YEARS[1:]])
     + at(150, 720, "May")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import cached_property
 from math import inf
 
 from meshinfer.extras.documents.pdf.frames import Rules
@@ -14,6 +15,8 @@ _NUMBERED = re.compile(r"(T[Aa][Bb]|F[Ii][Gg])\w*\.? \w?[\dIVX.–-]*[\dIVX]([.:
 """Unlike `CAPTION`, it does not match a sentence such as "Table 2 shows"."""
 _NEAR_EMS = 8
 """How far the first line of a table's caption may be from it. Raising it takes formulas for tables."""
+_SLANT_POINTS = 0.2
+"""A line that deviates less from level or upright is a rule. Curves come in pieces of about a point."""
 
 
 def is_caption(row: Row) -> bool:
@@ -21,10 +24,15 @@ def is_caption(row: Row) -> bool:
 
 
 class Captions:
+    """The captions among a page's `words`. `rules` include the pieces of its curves."""
+
     def __init__(self, words: Sequence[Word], rules: Rules) -> None:
-        cells = (cell for row in rows_of(words) for cell in cells_of(row, 1.5) if cell[0].text[0] in "TF")
-        self._cells = [cell for cell in cells if _NUMBERED.match(" ".join(word.text.strip() for word in cell[:3]))]
-        self._slants = [(x, y) for x, y, other_x, other_y in rules if min(abs(x - other_x), abs(y - other_y)) > 0.2]
+        self._words, self._rules = words, rules
+
+    @cached_property
+    def _cells(self) -> list[Row]:
+        cells = (cell for row in rows_of(self._words) for cell in cells_of(row, 1.5) if cell[0].text[0] in "TF")
+        return [cell for cell in cells if _NUMBERED.match(" ".join(word.text.strip() for word in cell[:3]))]
 
     def kind_of(self, words: Sequence[Word]) -> str:
         """Returns "table" if such a caption is near the words, else "figure" if the next one below is a figure's."""
@@ -40,7 +48,10 @@ class Captions:
     def is_drawing(self, words: Sequence[Word]) -> bool:
         """Whether curves run among the words of a figure."""
         left, right, top, bottom = _box(words)
-        return self.kind_of(words) == "figure" and any(left < x < right and top < y < bottom for x, y in self._slants)
+        return self.kind_of(words) == "figure" and any(
+            left < x < right and top < y < bottom and min(abs(x - other_x), abs(y - other_y)) > _SLANT_POINTS
+            for x, y, other_x, other_y in self._rules
+        )
 
 
 def _box(words: Sequence[Word]) -> tuple[float, float, float, float]:

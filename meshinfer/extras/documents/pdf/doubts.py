@@ -10,6 +10,7 @@ _Rows = Sequence[Sequence[str]]
 
 NUMBER = re.compile(r"[\W_]*\d[\d\W_]*([A-Z]{1,3}|[a-z]{1,2})?")
 _YEAR = re.compile(r"\W*(19|20)\d\d(\W.*)?")
+_PRICE = re.compile(r"\d[.,]\d\d ?(€|[A-Z]{3})?$")
 _WORDS = re.compile(r"[^\W\d]{3}|[^\W\d]{2} |%\)|^%$")
 _FIRST_ROWS = re.compile(r"^\| (.*) \|\n\|---.*\n\| (.*) \|$", re.MULTILINE)
 
@@ -47,8 +48,8 @@ def has_names(rows: _Rows) -> bool:
 
 
 def has_records(rows: _Rows) -> bool:
-    """Whether several rows have values, or fill three columns or more."""
-    return sum(has_values(row) or (len(row) > 2 and all(row)) for row in rows) > 2
+    """Whether several rows have values, end in a price, or fill three columns or more."""
+    return sum(has_values(row) or bool(_PRICE.search(row[-1])) or (len(row) > 2 and all(row)) for row in rows) > 2
 
 
 def with_header_joined(rows: _Rows) -> _Rows:
