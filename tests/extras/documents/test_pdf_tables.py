@@ -55,6 +55,7 @@ STEPS = (("Step", "Kind", "Result"), ("one", "short", "head"), ("two", "long", "
 NOTES = (("Key", "Use"), ("Size", "Bytes"), ("Name", "Text"), ("Kind", "Code"))
 CONTACT = (("Phone:", "496", "Acme"), ("Fax:", "497", "Bonn"), ("Room:", "12", "Germany"))
 GROUPS = cells(YEARS) + at(200, 720, "May") + at(400, 720, "June")
+PRICES = (("Item", "Price", "Currency", "Stock"), *((name, *"1$2") for name in ("Tea", "Milk", "Rice")))
 RIGHT: dict[str, tuple[str, _Rows]] = {
     "two frames": (cells(BOTH) + "45 635 150 80 re S 245 635 150 80 re S", (*STAFF, *STOCK)),
     "empty corner": (cells(SHOPS, ys=(700, 676, 660, 644)) + levels(50, 300, 693), SHOPS),
@@ -298,6 +299,10 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
             *(("Assets:", "", ""), ("Cash", "31", "$-"), ("Stock", "8", "75"), ("Total", "39", "75")),
         ),
     ),
+    "a drawn column of currencies": (
+        cells(PRICES) + levels(45, 445, *range(635, 716, 20)) + uprights(635, 715, 45, 145, 245, 345, 445),
+        PRICES,
+    ),
     "turned names in a grid": (
         cells([(), *SHOPS[1:]])
         + "".join(
@@ -407,6 +412,13 @@ UNCLEAR = {
     "prices without a header": cells([("1", "Kettle", "", "30.00"), ("", "Tax", "", "6.00"), ("", "Sum", "", "36.00")])
     + at(250, 700, "red"),
     "side by side": cells(BOTH),
+    "a roster with gaps": cells(
+        [("", "2025", "2026"), ("Kitchen", "Anna"), ("", "Cleo", "Dan"), ("Bar", "", "Eva"), ("Door", "Gus")]
+    ),
+    "a curve in a table far above a figure": cells([("", "Sales"), *SHOPS[1:]])
+    + levels(45, 345, 715, 695, 635)
+    + "200 640 m 220 650 l S "
+    + at(50, 200, "Figure 1: Sales by year"),
     "groups of unequal width without rules": cells([("Shop", "A", "B", "C", "D"), *YEARS[1:]])
     + at(150, 720, "May")
     + at(450, 720, "June"),
@@ -472,6 +484,13 @@ def test_a_title_and_a_note_in_the_frame_stay_outside_the_table():
         pdf(at(50, 720, "Holidays") + cells([*STAFF, ["As of May"]]) + frame), "a.pdf", with_pictures=False
     ).text
     assert (text.splitlines()[0], rows_in(text), text.splitlines()[-1]) == ("Holidays", STAFF, "As of May")
+
+
+def test_a_euro_sign_behind_its_amount_stays_there():
+    rows = [("Item", "Price", "", "Stock"), *((name, "12,50", r"\200", "300") for name in ("Tea", "Milk", "Rice"))]
+    font = "<</Type/Font/Subtype/Type1/BaseFont/Helvetica/Encoding/WinAnsiEncoding>>"
+    found = read(pdf(cells(rows, (50, 150, 188, 250)).replace("/F", "/G"), font=font), "a.pdf", with_pictures=False)
+    assert rows_in(found.text)[1] == ("Tea", "12,50 €", "300")
 
 
 def test_a_font_with_very_high_boxes_keeps_its_size():

@@ -15,6 +15,8 @@ _NUMBERED = re.compile(r"(T[Aa][Bb]|F[Ii][Gg])\w*\.? \w?[\dIVX.–-]*[\dIVX]([.:
 """Unlike `CAPTION`, it does not match a sentence such as "Table 2 shows"."""
 _NEAR_EMS = 8
 """How far the first line of a table's caption may be from it. Raising it takes formulas for tables."""
+_FIGURE_EMS = 30
+"""How far a figure's caption may be below its labels. Raising it takes tables further up the page for figures."""
 _SLANT_POINTS = 0.2
 """A line that deviates less from level or upright is a rule. Curves come in pieces of about a point."""
 
@@ -35,18 +37,18 @@ class Captions:
         return [cell for cell in cells if _NUMBERED.match(" ".join(word.text.strip() for word in cell[:3]))]
 
     def kind_of(self, words: Sequence[Word]) -> str:
-        """Returns "table" if such a caption is near the words, else "figure" if the next one below is a figure's."""
+        """Returns "table" if such a caption is near the words, "figure" if the next one below is a figure's, or ""."""
         left, right, top, bottom = _box(words)
         along = [cell[0] for cell in self._cells if cell[0].left < right + 8 * cell[0].size and left < right_edge(cell)]
         below = next((word for word in along if word.baseline > top), None)
-        is_figure = below is not None and below.text[0] == "F"
+        is_figure = below is not None and below.text[0] == "F" and below.baseline < bottom + _FIGURE_EMS * below.size
         reach = min(_NEAR_EMS * words[0].size, below.baseline - bottom if below and is_figure else inf)
         if any(word.text[0] == "T" and top - reach < word.baseline < bottom + reach for word in along):
             return "table"
         return "figure" * is_figure
 
     def is_drawing(self, words: Sequence[Word]) -> bool:
-        """Whether curves run among the words of a figure."""
+        """Whether curves or slanted lines run among the words of a figure."""
         left, right, top, bottom = _box(words)
         return self.kind_of(words) == "figure" and any(
             left < x < right and top < y < bottom and min(abs(x - other_x), abs(y - other_y)) > _SLANT_POINTS

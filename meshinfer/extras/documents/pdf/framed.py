@@ -29,8 +29,8 @@ def framed_tables(
 ) -> Iterator[TableText | list[Word]]:
     """Each table with drawn cells, and the words of each table that has only a frame.
 
-    `shades` are the sides of filled boxes. They may only highlight a word, so rules are tried first. For `earlier`, see
-    `grids_in`.
+    `across` are the page's turned lines, which may be cells. `shades` are the sides of filled boxes. They may only
+    highlight a word, so rules are tried first. For `earlier`, see `grids_in`.
     """
     levels, uprights = stretches_of(rules)
     ruled, shaded = frames_of(levels, uprights), stretches_of([*rules, *shades])
@@ -71,7 +71,7 @@ def _turned_cells(frame: TableFrame, lines: Sequence[Word]) -> Iterator[Word]:
     firsts: dict[tuple[int, int], Word] = {}
     for index, line in enumerate(filter(frame.holds, lines)):
         first = firsts.setdefault((bisect(frame.xs, line.left), bisect(frame.ys, line.centre[1])), line)
-        x = first.left + index / 1000
+        x = first.left + index / 1000  # keeps their order, and stays in the cell
         yield line._replace(left=x, right=x, baseline=first.baseline)
 
 
@@ -97,7 +97,7 @@ def _with_adjacent_rows(
             middle, size, cells = row[0].centre[1], row[0].size, cells_of(row)
             is_near = side < 0 and not index and abs(middle - edge) < _ADJACENT_EMS * size and len(cells) == 1
             is_centred = abs(row[0].left + row[-1].right - xs[0] - xs[-1]) < 4 * size  # as a title is
-            is_cut |= (
+            is_cut |= (  # a name just above the columns of values may head a group of them
                 is_near
                 and not is_centred
                 and len(xs) > 3

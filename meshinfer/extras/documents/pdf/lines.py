@@ -69,8 +69,8 @@ class PageWriter:
         if self._is_mirrored:
             words = [word._replace(left=-word.right, right=-word.left) for word in words]
             rules, shades, curves = ([(-a, b, -c, d) for a, b, c, d in each] for each in (rules, shades, curves))
-        words, self._tables = with_signs_moved(words), []
         self._levels, self._uprights = stretches_of(rules)
+        words, self._tables = with_signs_moved(words, self._uprights), []
         self._captions = Captions(words, [*rules, *curves])
         blocks: dict[Word, _Block] = {}
         taken: set[Word] = set()

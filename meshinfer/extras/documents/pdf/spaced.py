@@ -45,6 +45,8 @@ _TABLE_GAP_EMS = 4.0
 PARAGRAPH_EMS = 1.7
 """Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
 _CURRENCIES = ("$", "£", "€")
+_SUFFIX_EMS = 1.0
+"""If a row's first euro sign stands this near behind a number, all follow their amounts. Columns are further apart."""
 _LIST_MARKER = re.compile(r"([^\w\s]|o|[(\[]?\w{1,3}[.)\]]|\d+(\.\d+)*\.|\[[ x]\]) ?")
 
 
@@ -105,17 +107,16 @@ class SpacedRows:
     def _is_table(self, table: TableText, found: PageTable, *, is_ruled: bool) -> bool:
         """Whether unclear cells are a table at all. Figures, formulas, code and addresses have wide gaps too.
 
-        A table has a rule across it, a caption, a header, or several rows of values.
+        A table has a rule across it, a caption, a header, several rows of values, or aligned cells.
         """
         if self._captions.is_drawing(table.words):
             return False
         kind, rows = self._captions.kind_of(table.words), table.rows
-        if is_ruled or found.has_rule():
+        if is_ruled or found.has_rule() or (len(rows[0]) > 3 and has_names(rows)):
             return True
         is_figure = kind == "figure" and 2 * sum(map(all, rows)) < len(rows)
-        return not found.is_scattered() and (
-            kind == "table" or has_names(rows) or (has_records(rows) and not is_figure)
-        )
+        has_body = (has_records(rows) or found.is_aligned()) and not is_figure
+        return not found.is_scattered() and (kind == "table" or has_names(rows) or has_body)
 
     def _has_labels_below(self, end: int, columns: Sequence[Span]) -> bool:
         """Whether the next two rows are left of the first column. They may be the row labels of a blank form."""
@@ -282,25 +283,30 @@ def _is_above_values(cell: Row, rows: Sequence[list[Row]]) -> bool:
     )
 
 
-def with_signs_moved(words: Sequence[Word]) -> Sequence[Word]:
-    """Move each currency sign from the left edge of its cell to its amount, so that it gets no column of its own."""
+def with_signs_moved(words: Sequence[Word], uprights: Sequence[Stretch]) -> Sequence[Word]:
+    """Move each currency sign from the left edge of its cell to its amount, so that it gets no column of its own.
+
+    A drawn cell that is much wider than its sign is a column of currencies, and keeps it.
+    """
     if not any(word.text.strip() in _CURRENCIES for word in words):
         return words
     moved: dict[Word, Word] = {}
     for row in rows_of(words):
-        for before, sign, amount in zip([None, *row], row, row[1:], strict=False):
-            is_prefix = sign.text.strip() != "€" or not before or gap_ems(before, sign) > 0.45
+        signs = [at for at, word in enumerate(row) if word.text.strip() in _CURRENCIES]
+        if not signs or (row[signs[0]].text.strip() == "€" and _follows_amount(row, signs[0], _SUFFIX_EMS)):
+            continue
+        for at in signs[: -1 if signs[-1] + 1 == len(row) else None]:
+            sign, amount = row[at : at + 2]
             is_amount = NUMBER.fullmatch(amount.text) or amount.text.strip() in "—–-"
-            is_behind = before and NUMBER.fullmatch(before.text) and gap_ems(before, sign) < 0.3
-            if (
-                sign.text.strip() in _CURRENCIES
-                and is_prefix
-                and is_amount
-                and not is_behind
-                and gap_ems(sign, amount) > 0.3
-            ):
+            walls = (rule.at for rule in uprights if rule.start < sign.centre[1] < rule.end)
+            is_column = any(sign.right + sign.size < wall < amount.left for wall in walls)
+            if is_amount and gap_ems(sign, amount) > 0.3 and not (is_column or _follows_amount(row, at, 0.3)):
                 moved[sign] = sign._replace(left=amount.left - (sign.right - sign.left), right=amount.left)
     return [moved.get(word, word) for word in words]
+
+
+def _follows_amount(row: Row, at: int, ems: float) -> bool:
+    return at > 0 and bool(NUMBER.fullmatch(row[at - 1].text)) and gap_ems(row[at - 1], row[at]) < ems
 
 
 def has_cells(row: Row) -> bool:

@@ -64,7 +64,7 @@ class _Rows:
     def header(self, free: range, end: int, border: float) -> range | None:
         """The header among the `free` rows above the first amounts. It has a rule below it.
 
-        None if a rule across the table stands above it, or rows may be left out. Rules then show the table better.
+        None if a rule runs across it, or further rows adjoin the table above or below. Rules then show its extent better.
         """
         rows, cells, pitches = self._rows, self.cells, self._pitches
         body = first = free.stop

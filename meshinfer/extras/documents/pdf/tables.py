@@ -135,6 +135,12 @@ class PageTable:
         """Whether a rule stands between any two rows."""
         return len(bands := self._bands()) > 2 and all(map(self._may_be_row, bands))
 
+    def is_aligned(self) -> bool:
+        """Whether more than three lines have three columns or more, each of several cells that are flush."""
+        columns = [[*map(span_of, filter(None, cells))] for cells in zip(*self.lines, strict=True)]
+        are_flush = (len(column) > 1 and all(is_flush(*pair) for pair in pairwise(column)) for column in columns)
+        return len(self.lines) > 3 and len(columns) > 2 and all(are_flush)
+
     def is_scattered(self) -> bool:
         """Whether the lines look like code, a formula or a diagram rather than a table."""
         lines = [line for line in self.lines if sum(map(bool, line)) > 1]
