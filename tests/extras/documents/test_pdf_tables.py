@@ -486,6 +486,12 @@ def test_a_title_and_a_note_in_the_frame_stay_outside_the_table():
     assert (text.splitlines()[0], rows_in(text), text.splitlines()[-1]) == ("Holidays", STAFF, "As of May")
 
 
+def test_a_footnote_keeps_its_number_beside_it():
+    lines = [f"the price of shop {name} was reduced by a tenth in" for name in "abcdefghi"]
+    content = at(50, 700, "1.") + cells([[line] for line in lines], [80], range(700, 0, -14))
+    assert "1. the price" in read(pdf(content), "a.pdf", with_pictures=False).text
+
+
 def test_a_euro_sign_behind_its_amount_stays_there():
     rows = [("Item", "Price", "", "Stock"), *((name, "12,50", r"\200", "300") for name in ("Tea", "Milk", "Rice"))]
     font = "<</Type/Font/Subtype/Type1/BaseFont/Helvetica/Encoding/WinAnsiEncoding>>"

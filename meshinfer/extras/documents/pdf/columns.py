@@ -20,6 +20,8 @@ _MOST_GUTTERS = 16
 """Number of a region's gutters that are examined, tallest first. It bounds the time for a large table."""
 _LONG_ROWS = 8
 """Text with this many lines is a column, even where a table's cell is possible."""
+_NUMBERING = re.compile(r"\d{1,2}[.)] ?")
+"""The number of a footnote or a list item, which belongs to the text beside it."""
 _TERM = re.compile(rf"[{CJK}]{{2}}|[^\W\d_{CJK}]{{2,}}")
 
 
@@ -101,7 +103,7 @@ def _restarts(rows: Sequence[Row], middle: float) -> list[int]:
 
 
 def _are_columns(first: Sequence[Word], second: Sequence[Word]) -> bool:
-    if not (first and second):
+    if not second or all(_NUMBERING.fullmatch(word.text) for word in first):
         return False
     sides = rows_of(first), rows_of(second)
     if all(map(_is_prose, sides)) or _are_tables(*sides):

@@ -25,6 +25,8 @@ _BODY_EMS = 4.5
 """Rows that are further apart belong to different tables. Statements have an empty row between their sections."""
 _HEADER_EMS = 2.6
 """Lines that are further apart are not one header. Raising it adds titles."""
+_AMOUNT_WORDS = 5
+"""A longer cell holds several narrow columns, as in a timetable."""
 _SECTION_LINES = 3
 """More lines without amounts end a table."""
 
@@ -46,7 +48,9 @@ class _Rows:
         self._rows, self._levels = rows, levels
         self._pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False), inf]
         self.cells = [*map(cells_of, rows)]
-        self.has_amounts = [len(row) > 1 and _are_amounts([*map(text, row[1:])]) for row in self.cells]
+        self.has_amounts = [
+            len(row) > 1 and len(row[-1]) <= _AMOUNT_WORDS and _are_amounts([*map(text, row[1:])]) for row in self.cells
+        ]
 
     def body_end(self, first: int) -> tuple[int, float]:
         """The end of the body whose `first` row of amounts is given, and the left edge of its amounts."""
