@@ -137,21 +137,6 @@ async def test_a_late_tool_is_defined_and_removed_where_that_happens(tmp_path: P
             assert "pages" not in backend.requests[2].grammar
 
 
-@pytest.mark.parametrize("execution", ["client", "server"])
-async def test_a_deferred_function_waits_only_for_a_search_that_runs(tmp_path: Path, execution: str):
-    deferred = {**WRITE_ITEM, "defer_loading": True}
-    tools, asked = [{"type": "tool_search", "execution": execution}, deferred], [says("user", "Go.")]
-    found = [ADDITIONS["item search"][0], {**ADDITIONS["item search"][1], "tools": [deferred]}]
-    backend = FakeBackend(tmp_path)
-    write_tiny_text(tmp_path / "tiny", chat_template=PLAIN_TURNS)  # the usual one shows no schemas
-    async with running(tmp_path, backend=backend, context_tokens=4096) as server:
-        for items in (asked, [*asked, *found]):
-            await post(server, "/v1/responses", tools=tools, input=items)
-    before, after = prompts_of(server)
-    assert after.startswith(before)
-    assert (before.count("pages"), after.count("pages")) == (int(execution == "server"), 1)
-
-
 async def test_a_stored_conversation_keeps_the_old_definition_and_enforces_the_new(tmp_path: Path):
     old = {**WRITE_ITEM, "parameters": {"type": "object", "properties": {"lines": {"type": "string"}}}}
     body: dict[str, Any] = {"model": MODEL, "tools": [old], "tool_choice": {"type": "function", "name": "write"}}

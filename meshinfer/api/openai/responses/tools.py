@@ -9,8 +9,8 @@
 | `local_shell`                 | a function of that name                                 | `local_shell_call` |
 | run by OpenAI: `web_search` … | nothing: a model may always do without them             |                    |
 
-Others are refused. Tools are declared in `tools`, or in items of the input. One with `defer_loading` in `tools` waits
-until the client's search finds it. Without such a search it is shown at once, because nothing else could find it.
+Others are refused. Tools are declared in `tools`, or in items of the input. One with `defer_loading` is shown at
+once: the model may always call it, and a later search that finds it changes nothing in the earlier prompt.
 """
 
 from __future__ import annotations
@@ -81,7 +81,6 @@ class Offered:
     function: FunctionDefinition
     """The function definition that the model sees."""
     is_built_in: bool = False
-    is_deferred: bool = False
 
 
 def shown_name(name: str, namespace: Any) -> str:
@@ -100,9 +99,8 @@ class InputTools:
         self._tools, self._changes, self._warnings = tools, changes, warnings
         self._known: dict[str, Offered] = {}
         self._has_items = False
-        defers = any(isinstance(it, Mapping) and it.get("type") == "tool_search" and not _is_hosted(it) for it in tools)
         for index, tool in enumerate(tools):
-            self._define(tool, f"tools.{index}", defers=defers)
+            self._define(tool, f"tools.{index}")
 
     def apply(self, item: Mapping[str, Any], path: str) -> None:
         """Follow an item of the input, if it changes the tools."""
@@ -117,13 +115,12 @@ class InputTools:
                 else:
                     self._changes.remove(name)
 
-    def _define(self, tool: Any, path: str, *, defers: bool = False) -> None:
+    def _define(self, tool: Any, path: str) -> None:
         if _is_hosted(tool):
             self._warnings.append(left_out(path, f"only OpenAI runs {shown(tool['type'])}"))
         for name, offered in offered_tools(tool, path).items():
             self._known[name] = offered
-            if not (defers and offered.is_deferred):
-                self._changes.offer(for_template(offered.function))
+            self._changes.offer(for_template(offered.function))
 
     def offered(self) -> dict[str, Offered]:
         """Return the available tools by their name in the prompt, after the last item.
@@ -222,8 +219,7 @@ def _offered(tool: Any, path: str, namespace: str | None) -> Iterator[Offered]:
     changed: dict[str, Any] = {"name": shown_name(given.name, namespace)}
     if kind == "custom":
         changed |= {"parameters": _INPUT, "description": _with_grammar(given.description or "", tool.get("format"))}
-    function = given.model_copy(update=changed)
-    yield Offered(given.name, namespace, kind == "custom", function, is_deferred=bool(tool.get("defer_loading")))
+    yield Offered(given.name, namespace, kind == "custom", given.model_copy(update=changed))
 
 
 def _introduced(first: Offered, about_namespace: Any) -> Offered:
