@@ -9,6 +9,7 @@ from tests.real_ollama import ollama_command, run_with_torch
 
 if __name__ == "__main__":
     with ThreadPoolExecutor() as threads:
-        jobs = threads.submit(run_with_torch, "-c", ""), *map(threads.submit, (coding_agents.installed, ollama_command))
+        jobs = [threads.submit(run_with_torch, "-c", ""), threads.submit(ollama_command)]
+        jobs += [threads.submit(coding_agents.installed, agent) for agent in ("claude", "pi")]
     for job in jobs:
         job.result()

@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass
 
 MOST_SECONDS = 20.0
-"""The longest silence that a node can earn. A lid that closes then is noticed this late."""
+"""The longest silence that a node can earn. It begins at the next ping, so a closed lid may be noticed after 24 s."""
 _FALSE_ALARM_SECONDS = 1.0, 10.0
 """The silences that earn patience. Shorter ones are routine on weak Wi-Fi, and longer ones are mostly sleep."""
 _SILENCE_FACTOR = 4
@@ -20,7 +20,7 @@ _HALVES_SECONDS = 120.0
 _LEAST_SECONDS = 2.0
 """The failure detector allows this much silence anyway."""
 _OVERLOAD_SECONDS = 20.0
-"""How long a sign of overload gives the most patience. It is brief, because a starting agent stalls too."""
+"""How long the most patience lasts after a card's last sign of overload. A starting agent gives such a sign too."""
 
 
 @dataclass(slots=True)

@@ -21,6 +21,7 @@ from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.models.engine_crashes import crash_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.system.async_processes import kill_child, read_lines, receive_message, send_message, start_child
+from meshinfer.system.host import is_windows
 from meshinfer.system.processes import (
     DEVNULL,
     KILLED_SECONDS,
@@ -105,8 +106,10 @@ class RunnerProcess:
     @property
     def cpu_seconds(self) -> float:
         try:
-            process = psutil.Process(self.pid)  # on Windows this process is a launcher, and Python is its child
-            return sum(sum(each.cpu_times()[:2]) for each in (process, *process.children()))
+            process = psutil.Process(self.pid)
+            # On Windows this process is a launcher, and Python is its child. Listing children reads every process.
+            children = process.children() if is_windows() else ()
+            return sum(sum(each.cpu_times()[:2]) for each in (process, *children))
         except psutil.Error:
             return 0.0
 

@@ -147,6 +147,8 @@ UNCOUNTED_SECONDS = 20.0
 These are reading headers and building the model at the start, and compiling GPU kernels at the end. They take 1 s for
 smollm2-135m on two busy cores.
 """
+HEARTBEAT_CPU_SECONDS = 0.005
+"""Up to this CPU time between two checks, a loading runner may only have sent a heartbeat, and counts as blocked."""
 OFFLOAD_SECONDS = 60.0
 """Extra time allowed for a step of a seat that offloads to a GPU or a disk.
 
@@ -231,7 +233,8 @@ class RunnerProgress:
         as long for a core. One that is blocked, or loops on a core of its own, is charged the whole interval.
         """
         used_seconds = cpu_seconds - self.cpu_seconds
-        layer_seconds = self.layer_seconds + (used_seconds if 0 < used_seconds < LOOK_SECONDS else LOOK_SECONDS)
+        has_waited = HEARTBEAT_CPU_SECONDS < used_seconds < LOOK_SECONDS
+        layer_seconds = self.layer_seconds + (used_seconds if has_waited else LOOK_SECONDS)
         return replace(self, silent_looks=self.silent_looks + 1, layer_seconds=layer_seconds, cpu_seconds=cpu_seconds)
 
     def woken(self, now: float) -> RunnerProgress:

@@ -143,7 +143,7 @@ def loads(book: SeatLedger, start: float, seconds: float, core_share: float = 0.
 
 
 @pytest.mark.parametrize(
-    ("core_share", "failed_at"), [(0.0, 7.25), (0.1, None), (0.5, 14.25), (1.0, 7.25), (2.0, 7.25)]
+    ("core_share", "failed_at"), [(0.0, 7.25), (0.001, 7.25), (0.1, None), (0.5, 14.25), (1.0, 7.25), (2.0, 7.25)]
 )
 def test_a_wait_for_a_core_is_no_stall(loading: SeatLedger, core_share: float, failed_at: float | None) -> None:
     assert loads(loading, 0.0, 55.0, core_share) == failed_at
