@@ -111,7 +111,9 @@ def test_the_plan_follows_the_laptops_and_can_be_split_by_hand(
         page.get_by_label("Split it across the laptops").check()
         page.get_by_label("Layers on laptop-1").fill("1")
         expect(layers.get_by_role("listitem").filter(has_text="laptop-1")).to_contain_text("layer ")
-        page.get_by_role("button", name="Load", exact=True).press("Enter")
+        load = page.get_by_role("button", name="Load", exact=True)
+        expect(load).to_be_enabled()  # the earlier plan may look the same, and a key press does not wait
+        load.press("Enter")
         expect(page.get_by_text("ready", exact=True)).to_be_visible()
         expect(page.locator(".model:focus-within")).to_have_count(1)
         page.unroute_all()
