@@ -14,19 +14,18 @@ import tempfile
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 
-import psutil
 import trio
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.models.engine_crashes import crash_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.system.async_processes import kill_child, read_lines, receive_message, send_message, start_child
-from meshinfer.system.host import is_windows
 from meshinfer.system.processes import (
     DEVNULL,
     KILLED_SECONDS,
     PIPE,
     SOCKET_ARGUMENT,
+    used_cpu_seconds,
 )
 from meshinfer.system.signals import is_illegal_instruction, killed_by
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
@@ -105,13 +104,7 @@ class RunnerProcess:
 
     @property
     def cpu_seconds(self) -> float:
-        try:
-            process = psutil.Process(self.pid)
-            # On Windows this process is a launcher, and Python is its child. Listing children reads every process.
-            children = process.children() if is_windows() else ()
-            return sum(sum(each.cpu_times()[:2]) for each in (process, *children))
-        except psutil.Error:
-            return 0.0
+        return used_cpu_seconds(self.pid)
 
     @property
     def listening(self) -> Listening | None:

@@ -241,16 +241,23 @@ def run_bounded(command: Sequence[str], given: bytes, seconds: float, memory_byt
 
 
 def _resident_bytes(pid: int) -> int:
-    """The memory of a child. On Windows, a virtual environment's python.exe starts the interpreter as its own child."""
+    return int(_usage(pid, lambda process: process.memory_info().rss))
+
+
+def used_cpu_seconds(pid: int) -> float:
+    """The CPU time of a child. 0 if it has ended."""
+    return _usage(pid, lambda process: sum(process.cpu_times()[:2]))
+
+
+def _usage(pid: int, of: Callable[[Any], float]) -> float:
+    """What a child uses. On Windows, a virtual environment's python.exe starts the interpreter as its own child."""
     import psutil  # noqa: PLC0415 - most commands do not need it
 
     try:
         process = psutil.Process(pid)
-        return sum(
-            each.memory_info().rss for each in [process, *(process.children() if sys.platform == "win32" else ())]
-        )
+        return sum(map(of, [process, *(process.children() if sys.platform == "win32" else ())]))
     except psutil.Error:  # it has just ended
-        return 0
+        return 0.0
 
 
 def _tail(file: IO[bytes]) -> bytes:
