@@ -115,8 +115,8 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
 
     If two planners each saw half of the mesh, two placements may claim the same epoch of an instance. Then the lower
     placement id wins on every node, and the nodes of the losing placement free their seats once their sessions have
-    ended. Within an epoch, a placement that has only leases loses: a node that was cut off returns with the lease of a
-    failover that it could not complete.
+    ended. Within an epoch, a committed placement beats one that is only leased. A node that was cut off may return
+    with the lease of a failover that it could not complete.
     """
     placements: dict[tuple[InstanceId, int], dict[str, Placement]] = defaultdict(dict)
     committed: set[tuple[InstanceId, int, str]] = set()

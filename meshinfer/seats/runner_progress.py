@@ -148,7 +148,7 @@ These are reading headers and building the model at the start, and compiling GPU
 smollm2-135m on two busy cores.
 """
 HEARTBEAT_CPU_SECONDS = 0.005
-"""Up to this CPU time between two checks, a loading runner may only have sent a heartbeat, and counts as blocked."""
+"""Most CPU time that heartbeats take between two checks. A loading runner that uses no more counts as blocked."""
 OFFLOAD_SECONDS = 60.0
 """Extra time allowed for a step of a seat that offloads to a GPU or a disk.
 
@@ -184,7 +184,7 @@ class RunnerProgress:
     waits_since: float = math.inf
     """Since when the runner has had sessions but run no step; infinite if it is computing or has no sessions."""
     layer_seconds: float = 0.0
-    """The time that the runner has had since it last finished loading a layer (`checked`)."""
+    """Time since the runner last finished loading a layer, without waits for a core (`checked`)."""
     cpu_seconds: float = 0.0
     """The CPU time of a loading runner's process at the last check."""
     next_bytes: int = 0

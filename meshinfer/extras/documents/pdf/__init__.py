@@ -6,8 +6,9 @@ columns                    the reading order
 lines, right_to_left       the text, also in Arabic and Hebrew
 frames, framed, grids      tables whose cells are drawn
 charts                     the labels of charts, which are no table
-captions                   tell tables from figures
-ruled, statements          find the tables between level rules, and those of amounts
+captions                   whether text belongs to a table or a figure
+ruled                      tables between horizontal rules
+statements                 financial statements, with labels on the left and amounts on the right
 spaced, extents, headers   tables whose cells only stand apart
 tables, doubts             columns and rows, and the signs that they are wrong
 

@@ -29,7 +29,7 @@ def framed_tables(
 ) -> Iterator[TableText | list[Word]]:
     """Each table with drawn cells, and the words of each table that has only a frame.
 
-    `across` are the page's turned lines, which may be cells. `shades` are the sides of filled boxes. They may only
+    `across` are the page's rotated lines, which may be cells. `shades` are the sides of filled boxes. They may only
     highlight a word, so rules are tried first. For `earlier`, see `grids_in`.
     """
     levels, uprights = stretches_of(rules)
@@ -67,7 +67,7 @@ def framed_tables(
 
 
 def _turned_cells(frame: TableFrame, lines: Sequence[Word]) -> Iterator[Word]:
-    """The turned lines in a frame. Those of one cell are put in a row, as they need not follow from left to right."""
+    """Yield the rotated lines in a frame. The lines of one cell share a baseline, which keeps their reading order."""
     firsts: dict[tuple[int, int], Word] = {}
     for index, line in enumerate(filter(frame.holds, lines)):
         first = firsts.setdefault((bisect(frame.xs, line.left), bisect(frame.ys, line.centre[1])), line)

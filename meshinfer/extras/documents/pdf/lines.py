@@ -62,7 +62,7 @@ class PageWriter:
     ) -> tuple[str, list[TableText]]:
         """The text of a page's words that have one direction, and its tables.
 
-        `shades` are the sides of filled boxes. `across` are turned lines, which are written only as cells of a drawn table.
+        `shades` are the sides of filled boxes. `across` are rotated lines, which only drawn tables use.
         """
         # Mirroring a right-to-left page gives its columns and cells their reading order.
         self._is_mirrored = is_right_to_left("".join(word.text for word in words))

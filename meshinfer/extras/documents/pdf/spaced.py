@@ -46,7 +46,7 @@ PARAGRAPH_EMS = 1.7
 """Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
 _CURRENCIES = ("$", "£", "€")
 _SUFFIX_EMS = 1.0
-"""If a row's first euro sign stands this near behind a number, all follow their amounts. Columns are further apart."""
+"""A row's euro signs are suffixes if the first one is this close behind a number. Columns are further apart."""
 _LIST_MARKER = re.compile(r"([^\w\s]|o|[(\[]?\w{1,3}[.)\]]|\d+(\.\d+)*\.|\[[ x]\]) ?")
 
 
@@ -111,9 +111,10 @@ class SpacedRows:
         """
         if self._captions.is_drawing(table.words):
             return False
-        kind, rows = self._captions.kind_of(table.words), table.rows
+        rows = table.rows
         if is_ruled or found.has_rule() or (len(rows[0]) > 3 and has_names(rows)):
             return True
+        kind = self._captions.kind_of(table.words)
         is_figure = kind == "figure" and 2 * sum(map(all, rows)) < len(rows)
         has_body = (has_records(rows) or found.is_aligned()) and not is_figure
         return not found.is_scattered() and (kind == "table" or has_names(rows) or has_body)

@@ -132,11 +132,11 @@ class PageTable:
         return self._is_ruled(self.lines[0], self.lines[-1])
 
     def has_ruled_rows(self) -> bool:
-        """Whether a rule stands between any two rows."""
+        """Whether rules separate all rows."""
         return len(bands := self._bands()) > 2 and all(map(self._may_be_row, bands))
 
     def is_aligned(self) -> bool:
-        """Whether more than three lines have three columns or more, each of several cells that are flush."""
+        """Whether the table has at least four lines and three columns, and the cells of each column are aligned."""
         columns = [[*map(span_of, filter(None, cells))] for cells in zip(*self.lines, strict=True)]
         are_flush = (len(column) > 1 and all(is_flush(*pair) for pair in pairwise(column)) for column in columns)
         return len(self.lines) > 3 and len(columns) > 2 and all(are_flush)
