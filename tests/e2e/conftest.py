@@ -23,15 +23,17 @@ def model_store() -> Path:
 
 @pytest.fixture(scope="module", autouse=True)
 def frugal_agents(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Agents run no speed probes and compute with one thread, except in files that are slow as a whole.
+    """Agents run no speed probes, announce no CPU load and compute with one thread, except in wholly slow files.
 
-    The probes double the CPU time of a new agent, and threads spin while they wait for each other on busy cores.
+    The probes double the CPU time of a new agent, and threads spin while they wait for each other on busy cores. The
+    load is that of other tests. Each agent samples it at another time, so plans would favour a node at random.
     `test_cli_up.py` has an agent with the defaults.
     """
     with pytest.MonkeyPatch.context() as patch:
         if not request.node.get_closest_marker("slow"):
             patch.setenv("PYTHONPATH", str(Path(__file__).with_name("without_probes")), prepend=os.pathsep)
             patch.setenv("MESHINFER_THREADS", "1")
+            patch.setenv("TEST_HIDES_LOAD", "1")
             (reports := tmp_path_factory.getbasetemp() / "engine-reports").mkdir(exist_ok=True)
             patch.setenv("TEST_ENGINE_REPORTS", str(reports))
         yield

@@ -120,9 +120,8 @@ def _share_work_and_lose_a_laptop(room: Room) -> None:
     first, second = room.agents.values()
     documents = [_document(seed, 1400) for seed in (1, 2)]
     assert get(first, "/topology")["nodes"][second.node_id]["speeds"]["q4_1"]["gflops"] == FLOPS / 1e9
-    # For a while, n0 counts n1's start as other programs' load. A new plan may then choose n1, with or without help.
     plan = partial(meshinfer, "plan", MODEL, "--api", first.url)
-    wait_for("a plan shares the prefill", 120, lambda: "Shared prefill with n" in plan().stdout)
+    wait_for("a plan shares the prefill", 120, lambda: "Shared prefill with n1" in plan().stdout)
 
     shared = [_text(room, documents[0])]
     assert (_latest(room)["helper_ids"], _latest(room)["node_ids"]) == ([second.node_id], [first.node_id])

@@ -1,7 +1,7 @@
 """With this directory on PYTHONPATH, an agent measures no speeds, and planners assume them. See `frugal_agents`.
 
 With the directory TEST_ENGINE_REPORTS, agents also share what the engines report about this machine. Each start would
-otherwise run two processes for that.
+otherwise run two processes for that. With TEST_HIDES_LOAD, they never announce the load of other programs.
 """
 
 import os
@@ -15,7 +15,7 @@ if "meshinfer.cli" in sys.orig_argv and "up" in sys.orig_argv:
 
     import trio.lowlevel
 
-    from meshinfer.machine import devices, facts
+    from meshinfer.machine import devices, facts, other_programs
     from meshinfer.machine.disk_probe import DiskProbe
     from meshinfer.machine.speed_book import SpeedBook
     from meshinfer.models.engine_jobs import run_engine
@@ -34,5 +34,7 @@ if "meshinfer.cli" in sys.orig_argv and "up" in sys.orig_argv:
 
     SpeedBook.due = lambda self, *arguments: {}
     DiskProbe.run = staticmethod(trio.lowlevel.checkpoint)
+    if "TEST_HIDES_LOAD" in os.environ:
+        other_programs.is_news = lambda card, load: False
     if "TEST_ENGINE_REPORTS" in os.environ and "GGML_BACKEND_PATH" not in os.environ:  # a test GPU's report changes
         facts.run_engine = devices.run_engine = shared_report
