@@ -219,12 +219,13 @@ class SimHousehold(Cluster):
         return [each for each in self.laptops if each.is_member]
 
     async def start(self, name: str, home: Path) -> SimNode:
+        code = self.join_code  # another laptop may start meanwhile, with another code
         node = await super().start(name, home)
         app = app_of(node)
         if laptop := next((each for each in self.laptops if each.node.home == home), None):
             laptop.node, laptop.app, laptop.is_up = node, app, True
         else:
-            self.laptops.append(laptop := HouseholdLaptop(node, app, self.join_code, self.join_code == HOME_CODE))
+            self.laptops.append(laptop := HouseholdLaptop(node, app, code, code == HOME_CODE))
         laptop.gpu.plug_into(node)
         for other in self.laptops:  # in place of discovery
             if other is not laptop and other.is_member == laptop.is_member and other.is_up:
