@@ -8,8 +8,8 @@ this run supersede those of earlier ones. Within an incarnation, versions count 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Unpack
@@ -47,7 +47,7 @@ class OwnCard:
     def __init__(self, card: NodeCard, home: Path) -> None:
         """Start a new incarnation from `card`, which describes the node at start-up. Blocks briefly on disk I/O."""
         self._path = home / "incarnation"
-        self._card = replace(card, incarnation=self._raise_incarnation(0), version=1)
+        self._card = replace(card, incarnation=self._first_incarnation(), version=1)
         self.changes = ChangeSignal()
         """Signals significant changes of the card, which others should learn soon.
 
@@ -119,19 +119,28 @@ class OwnCard:
         if incarnation >= self._card.incarnation and self.outbids < MAX_OUTBIDS:
             self.outbids += 1
             log.info("another run of this node had incarnation %d; raising ours above it", incarnation)
-            self._card = replace(self._card, incarnation=self._raise_incarnation(incarnation), version=1)
-            self.changes.notify()
+            self._raise_above(incarnation)
 
     def refute(self, incarnation: int) -> bool:
         """Refute a suspicion of this node by raising its incarnation. Returns False if `incarnation` is not current."""
         if incarnation != self._card.incarnation:
             return False  # already refuted, or not an incarnation of this run
-        self._card = replace(self._card, incarnation=self._raise_incarnation(incarnation), version=1)
-        self.changes.notify()
+        self._raise_above(incarnation)
         return True
 
-    def _raise_incarnation(self, heard: int) -> int:
-        """Return a new incarnation above both `heard` and the stored value, after saving it to disk."""
+    def _raise_above(self, incarnation: int) -> None:
+        """Continue with the next incarnation, and store it without waiting for the disk.
+
+        On a busy disk an fsync takes seconds, in which a suspected node would be declared dead. If a power failure
+        loses the number, `outbid` corrects it.
+        """
+        self._card = replace(self._card, incarnation=incarnation + 1, version=1)
+        self.changes.notify()
+        with self._storing(), self._path.open("r+b") as file:  # the new number is never shorter than the old one
+            file.write(b"%d\n" % self._card.incarnation)
+
+    def _first_incarnation(self) -> int:
+        """Return the incarnation after the stored one, and save it to disk."""
         try:
             remembered = int(self._path.read_text("ascii"))
         except FileNotFoundError:
@@ -140,9 +149,14 @@ class OwnCard:
             # Restarting from 0 is safe: `outbid` corrects the counter once a neighbour reports a higher incarnation.
             log.warning("cannot read %s (%s); ignoring the stored incarnation", self._path, error)
             remembered = 0
-        incarnation = max(remembered, heard, 0) + 1
+        incarnation = max(remembered, 0) + 1
+        with self._storing():
+            write_atomically(self._path, b"%d\n" % incarnation)
+        return incarnation
+
+    @contextmanager
+    def _storing(self) -> Generator[None]:
         try:
-            write_atomically(self._path, f"{incarnation}\n".encode())
+            yield
         except OSError as error:
             log.warning("cannot write %s (%s); the next start may have to be outbid", self._path, error)
-        return incarnation

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -262,6 +263,14 @@ def test_each_start_has_a_higher_incarnation_and_each_change_a_higher_version(tm
     second.outbid(7)
     assert second.card.incarnation == 8
     assert OwnCard(node_card("a"), tmp_path).card.incarnation == 9
+
+
+def test_a_refutation_is_stored_without_waiting_for_the_disk(tmp_path: Path) -> None:
+    own_card = OwnCard(node_card("a"), tmp_path)
+    with mock.patch("os.fsync") as fsync:
+        assert all(own_card.refute(incarnation) for incarnation in range(1, 11))
+    fsync.assert_not_called()
+    assert OwnCard(node_card("a"), tmp_path).card.incarnation == 12
 
 
 def test_a_corrupt_incarnation_file_restarts_the_count(tmp_path: Path) -> None:
