@@ -122,7 +122,8 @@ async def open_origin_channel(
         PeerLost: the offer's addresses lead nowhere or to another process, or the time is up.
         Refused: the token was not accepted (used, expired, or issued to another origin).
     """
-    context = client_context(certificate, offer.certificate_der)
+    # This writes a temporary file. On a busy disk that takes seconds, in which the agent must still answer pings.
+    context = await trio.to_thread.run_sync(client_context, certificate, offer.certificate_der, abandon_on_cancel=True)
     failures: list[MeshinferError] = [PeerLost("no answer in time")]
     began, timeout_seconds = trio.current_time(), timeout_seconds + patience_seconds
     with trio.move_on_after(timeout_seconds):

@@ -102,7 +102,8 @@ async def fetch_from_peer(
                     do=f"`meshinfer models rm {model_id}` on one of the two nodes, so that they agree",
                 )
             return held
-        staging.begin(f"peer {model_id} {info.card.digest}" + (f" {files_digest(info.files)}" if held else ""))
+        source = f"peer {model_id} {info.card.digest}" + (f" {files_digest(info.files)}" if held else "")
+        await trio.to_thread.run_sync(staging.begin, source)
         if fetched is not None:
             await trio.to_thread.run_sync(_take_files, info.files, fetched, staging.files)
         require_free(staging.root, _missing_bytes(info.files, staging), f"fetching {model_id}")
@@ -125,7 +126,7 @@ async def fetch_files(
     total, done = sum(file.size_bytes for file in files), 0
 
     async def fetch_rest(file: ModelFile, unfinished: Path) -> None:
-        with unfinished.open("ab") as out:
+        with await trio.to_thread.run_sync(unfinished.open, "ab") as out:
             if out.tell() > file.size_bytes:
                 out.truncate(out.seek(0))
 
@@ -139,7 +140,7 @@ async def fetch_files(
     async def fetch(file: ModelFile) -> None:
         unfinished, found = scratch / f"{file.name}.part", ""
         for path in (unfinished, directory / file.name):
-            path.parent.mkdir(exist_ok=True)
+            await trio.Path(path.parent).mkdir(exist_ok=True)
         for _ in range(_FETCHES_PER_FILE):
             await fetch_rest(file, unfinished)
             found = await trio.to_thread.run_sync(sha256_of, unfinished, cancellable(watch))
