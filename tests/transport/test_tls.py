@@ -142,6 +142,20 @@ def test_keep_alive_is_on_at_both_ends(host: Host, monkeypatch: pytest.MonkeyPat
     trio.run(be_origin)
 
 
+async def test_an_origin_waits_for_the_disk_outside_its_event_loop(host: Host, monkeypatch: pytest.MonkeyPatch):
+    me, real, on_loop = make_certificate(), ssl.SSLContext.load_cert_chain, list[bool]()
+    offer = host.expect(me, os.urandom(32))
+
+    def load(context: ssl.SSLContext, path: os.PathLike[str]) -> None:
+        on_loop.append(trio.lowlevel.in_trio_task())
+        real(context, path)
+
+    monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", load)
+    await (await open_origin_channel(offer, me, timeout_seconds=PATIENCE)).aclose()
+    assert on_loop
+    assert not any(on_loop)
+
+
 def silent_server() -> socket.socket:
     """A server that accepts TCP connections and never answers, as some firewalls and proxies do."""
     server = socket.socket()
