@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 
 from meshinfer.base.errors import PeerLost
 from tests.tools.small_model import small_model_store
+
+LOG_LINES = 30
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the last lines of the agents' logs to a failure, because CI keeps no files."""
+    report = yield
+    if report.failed and (factory := getattr(item, "funcargs", {}).get("tmp_path_factory")):
+        lines = {  # a set, because pytest also links to each directory
+            f"{line[:23]} {path.parent.name}:{line[23:250]}"
+            for path in factory.getbasetemp().glob("*/*/agent.log")
+            for line in path.read_text(encoding="utf-8", errors="replace").splitlines()
+            if line[:1].isdigit() and " DEBUG " not in line
+        }
+        report.sections.append(("the agents' logs", "\n".join(sorted(lines)[-LOG_LINES:])))
+    return report
 
 
 @pytest.fixture(scope="module")
