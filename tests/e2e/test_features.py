@@ -65,6 +65,7 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalMesh]:
     options = ("--set", "spare_runner=false", "--set", "standby=false")  # each would load MLX again in every test
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_HUB_CACHE", str(directory / "hub"))
+        patch.setenv("TEST_IS_PATIENT", "1")  # on a busy machine, a second of silence would start a failover
         with local_mesh(directory, directory / "alpha" / "models", tuple(LAYERS), *options) as started:
             yield started
 

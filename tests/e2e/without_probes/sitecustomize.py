@@ -1,7 +1,8 @@
 """With this directory on PYTHONPATH, an agent measures no speeds, and planners assume them. See `frugal_agents`.
 
 With the directory TEST_ENGINE_REPORTS, agents also share what the engines report about this machine. Each start would
-otherwise run two processes for that. With TEST_HIDES_LOAD, they never announce the load of other programs.
+otherwise run two processes for that. With TEST_HIDES_LOAD, they never announce the load of other programs. With
+TEST_IS_PATIENT, they wait as long for a silent neighbour as for an overloaded one.
 """
 
 import os
@@ -36,5 +37,9 @@ if "meshinfer.cli" in sys.orig_argv and "up" in sys.orig_argv:
     DiskProbe.run = staticmethod(trio.lowlevel.checkpoint)
     if "TEST_HIDES_LOAD" in os.environ:
         other_programs.is_news = lambda card, load: False
+    if "TEST_IS_PATIENT" in os.environ:
+        from meshinfer.mesh import patience
+
+        patience.Patience.seconds = lambda self, now: patience.MOST_SECONDS
     if "TEST_ENGINE_REPORTS" in os.environ and "GGML_BACKEND_PATH" not in os.environ:  # a test GPU's report changes
         facts.run_engine = devices.run_engine = shared_report
