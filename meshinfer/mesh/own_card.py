@@ -129,14 +129,14 @@ class OwnCard:
         return True
 
     def _raise_above(self, incarnation: int) -> None:
-        """Continue with the next incarnation, and store it without waiting for the disk.
+        """Set the incarnation to `incarnation` + 1, and store it without an fsync.
 
-        On a busy disk an fsync takes seconds, in which a suspected node would be declared dead. If a power failure
+        An fsync takes seconds on a busy disk, and the others would declare this node dead meanwhile. If a power failure
         loses the number, `outbid` corrects it.
         """
         self._card = replace(self._card, incarnation=incarnation + 1, version=1)
         self.changes.notify()
-        with self._storing(), self._path.open("r+b") as file:  # the new number is never shorter than the old one
+        with self._storing(), self._path.open("r+b") as file:  # no truncation, as the number only grows
             file.write(b"%d\n" % self._card.incarnation)
 
     def _first_incarnation(self) -> int:

@@ -250,7 +250,7 @@ def used_cpu_seconds(pid: int) -> float:
 
 
 def _usage(pid: int, of: Callable[[Any], float]) -> float:
-    """What a child uses. On Windows, a virtual environment's python.exe starts the interpreter as its own child."""
+    """Measure a child with `of`. On Windows, a virtual environment's python.exe starts the interpreter as its own child."""
     import psutil  # noqa: PLC0415 - most commands do not need it
 
     try:

@@ -122,7 +122,7 @@ async def open_origin_channel(
         PeerLost: the offer's addresses lead nowhere or to another process, or the time is up.
         Refused: the token was not accepted (used, expired, or issued to another origin).
     """
-    # This writes a temporary file. On a busy disk that takes seconds, in which the agent must still answer pings.
+    # `client_context` writes a temporary file, which takes seconds on a busy disk. Pings must be answered meanwhile.
     context = await trio.to_thread.run_sync(client_context, certificate, offer.certificate_der, abandon_on_cancel=True)
     failures: list[MeshinferError] = [PeerLost("no answer in time")]
     began, timeout_seconds = trio.current_time(), timeout_seconds + patience_seconds

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.errors import PeerLost
+from tests.tools.real_agents.agent_group import dated_lines
 from tests.tools.small_model import small_model_store
 
 LOG_LINES = 30
@@ -20,12 +21,13 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     if report.failed and (factory := getattr(item, "funcargs", {}).get("tmp_path_factory")):
         lines = {  # a set, because pytest also links to each directory
-            f"{line[:23]} {path.parent.name}:{line[23:250]}"
+            (at, line)
             for path in factory.getbasetemp().glob("*/*/agent.log")
-            for line in path.read_text(encoding="utf-8", errors="replace").splitlines()
-            if line[:1].isdigit() and " DEBUG " not in line
+            for at, line in dated_lines(path.parent.name, path.read_text(encoding="utf-8", errors="replace"))
+            if " DEBUG " not in line
         }
-        report.sections.append(("the agents' logs", "\n".join(sorted(lines)[-LOG_LINES:])))
+        last = (f"{at - report.stop:.1f} s {line[:250]}" for at, line in sorted(lines)[-LOG_LINES:])
+        report.sections.append(("the agents' logs, timed from the failure", "\n".join(last)))
     return report
 
 

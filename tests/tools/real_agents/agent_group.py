@@ -183,7 +183,7 @@ class AgentGroup[M: OneMachine]:
 
     def story(self, since: float) -> list[tuple[float, str]]:
         """The lines of all logs after `since` (wall clock), in order of time, each with the seconds since then."""
-        lines = [line for name, agent in self.agents.items() for line in _dated(name, agent.log())]
+        lines = [line for name, agent in self.agents.items() for line in dated_lines(name, agent.log())]
         return [(at - since, line) for at, line in sorted(lines) if at >= since]
 
     # --- state and placement --------------------------------------------------------------------
@@ -313,7 +313,8 @@ def _runs(agent: RunningAgent, job: str) -> bool:
     return False
 
 
-def _dated(name: str, text: str) -> Generator[tuple[float, str]]:
+def dated_lines(name: str, text: str) -> Generator[tuple[float, str]]:
+    """Yield the time of each line in the log of agent `name`, and the line with that name in place of the time."""
     for line in text.splitlines():
         with contextlib.suppress(ValueError):  # lines without a timestamp, such as tracebacks
             date, moment, said = line.split(" ", 2)
