@@ -1,12 +1,13 @@
-"""A pytest plugin: a failure is named at once, and in CI a skip fails unless `expected-skips.txt` lists it."""
+"""A pytest plugin: it names a failure at once, lists the slowest files, and in CI fails skips that are not expected."""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -25,12 +26,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=sys.platform == "linux" and os.environ.get("CI", "").lower() in {"true", "1"},
         help=f"fail skips that {EXPECTED_SKIPS.name} does not list; the default on Linux with CI=true",
     )
+    parser.addoption("--slowest-files", type=int, default=0, metavar="N", help="list the N files that take longest")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("strict_skips"):
         config.pluginmanager.register(StrictSkips())
     config.pluginmanager.register(EarlyFailures(config))
+    if count := config.getoption("slowest_files"):
+        config.pluginmanager.register(SlowestFiles(count))
 
 
 def expected_skips() -> list[tuple[str, str]]:
@@ -74,3 +78,35 @@ class EarlyFailures:
             error = (crash.message if crash else report.longreprtext).partition("\n")[0]
             line = f"\nFailure in {report.nodeid}: {error[:200]}\n"
             self.config.get_terminal_writer().write(line, flush=True, red=True)
+
+
+@dataclass(eq=False)
+class SlowestFiles:
+    """Sums each file's wall time and CPU time. The latter includes the child processes that a test has waited for."""
+
+    count: int
+    wall_seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    cpu_seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    _counted_seconds: float = 0.0
+
+    def pytest_collection_finish(self) -> None:
+        self._counted_seconds = sum(os.times()[:4])
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        before, self._counted_seconds = self._counted_seconds, sum(os.times()[:4])
+        report.cpu_seconds = self._counted_seconds - before  # xdist sends a report's attributes to the main process
+        return report
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self.wall_seconds[report.fspath] += report.duration
+        self.cpu_seconds[report.fspath] += getattr(report, "cpu_seconds", 0.0)  # a crashed worker reports none
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        wall, cpu = self.wall_seconds, self.cpu_seconds
+        terminalreporter.section(f"slowest of {len(wall)} files")
+        terminalreporter.line(f"{'wall, s':>8}{'CPU, s':>8}")
+        for file in sorted(wall, key=wall.__getitem__, reverse=True)[: self.count]:
+            terminalreporter.line(f"{wall[file]:8.0f}{cpu[file]:8.0f}  {file}")
+        terminalreporter.line(f"{sum(wall.values()):8.0f}{sum(cpu.values()):8.0f}  all files")
