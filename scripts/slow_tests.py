@@ -49,6 +49,7 @@ def all_parts(files: Iterable[Path], *, restart: bool = False) -> dict[str, list
             groups.setdefault(group.as_posix(), []).append(path.as_posix())
     return {
         **{name: ["scripts/test", "-m", "slow", *_OPTIONS, *files] for name, files in groups.items()},
+        "tests/long": ["scripts/test", "--ci", "--strict-skips"],
         "tests/properties": ["scripts/test", "-m", "hypothesis and not slow", *_OPTIONS],
         "wine/mixed": ["scripts/test-windows", "--mixed"],
         **{f"wine/tests/{name}": _under_wine(patterns) for name, patterns in WINE_PARTS.items()},
@@ -77,7 +78,7 @@ def _due(parts: Mapping[str, list[str]], passes: Passes, clone: Path) -> set[str
         if not passes.passed_at(name) or (changed := changes(passes.passed_at(name), clone)) is None:
             return True
         tests = [clone / word for word in parts[name] if word.endswith(".py")]
-        if not (tests and name.startswith("tests/")):  # Wine, chaos and the property tests
+        if not (tests and name.startswith("tests/")):  # Wine, chaos, and tests from all directories
             return bool(changed)
         is_outside_tests = any(not each.is_relative_to(clone / "tests") for each in changed)
         return (is_outside_tests and name.startswith(_RUN_PROGRAMS)) or runs_any(tests, changed, clone)

@@ -44,6 +44,7 @@ def calls_of(work: Callable[[], object]) -> int:
     return sum(each.callcount for each in profile.getstats())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", SEARCHING_TEMPLATES)
 def test_a_template_takes_linear_work_for_the_same_prompt(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     render = partial(real_template(name).render, tools=numbered_tools(3))

@@ -17,7 +17,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: static checks and Wine, stage: static }
+          - { name: static checks, stage: static }
           - { name: default tests, stage: default }
           - { name: longer tests, stage: ci }
     runs-on: ubuntu-24.04
@@ -34,7 +34,6 @@ jobs:
         with:
           path: ~/.cache/meshinfer/llama-cpp-python-*
           key: llama-${{ runner.os }}-${{ hashFiles('meshinfer/cli/engine/wheels.py') }}
-      - uses: mamba-org/setup-micromamba@v2 # for the tests under Wine
       - run: ./scripts/test --collect-only >/dev/null # makes the environment, with this user's caches
       - run: sudo -E env "PATH=$PATH" .ci/run ${{ matrix.stage }} # network namespaces need root
 

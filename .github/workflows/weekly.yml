@@ -42,6 +42,7 @@ jobs:
         run: |
           sudo apt-get update -qq
           sudo apt-get install -y -qq nftables nginx faketime zsh debootstrap debian-archive-keyring ninja-build qemu-user g++-aarch64-linux-gnu fusefat dosfstools
+          sudo apt-get install -y -qq --no-install-recommends libreoffice-writer-nogui libreoffice-calc-nogui libreoffice-impress-nogui
           ./scripts/test-slow --list
       - name: Install the clients' libraries
         if: matrix.parts == 'tests' # they change locked versions, from which Wine's environment is derived

@@ -56,6 +56,7 @@ class ClusterBackend(FakeBackend):
         self._simulate(False)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_arguments_continue_after_a_failover(
     tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, protocol: str

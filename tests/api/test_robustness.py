@@ -31,6 +31,7 @@ async def _still_serves(server: Server) -> bool:
     return (await server.http("POST", CHAT, json=ASK)).status_code == 200
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "content",
     [
@@ -236,6 +237,7 @@ async def test_a_client_that_reads_nothing_is_disconnected(tmp_path: Path):
             await endless_answer.ended.wait()
 
 
+@pytest.mark.ci
 async def test_a_client_that_reads_slowly_stays_connected(tmp_path: Path):
     async with (
         _endless(tmp_path, patience_seconds=2) as (endless_answer, address),

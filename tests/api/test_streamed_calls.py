@@ -24,6 +24,7 @@ def _server(directory: Path, script: Script) -> Any:
     return running(directory, backend=FakeBackend(directory, script=script), context_tokens=2048)
 
 
+@pytest.mark.ci
 async def test_deltas_add_up_to_the_calls(tmp_path: Path, protocol: str):
     async with _server(tmp_path, Script(TWO_CALLS)) as server:
         streamed, whole = await ask(server, protocol), await ask(server, protocol, stream=False)
@@ -35,6 +36,7 @@ async def test_deltas_add_up_to_the_calls(tmp_path: Path, protocol: str):
     assert ({"input": first} if protocol == "custom" else json.loads(first)) == ARGUMENTS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("answer", "tokens"),
     [

@@ -9,14 +9,12 @@ from pathlib import Path
 import PIL.Image
 import PIL.ImageDraw
 
-from tests.extras.documents.producers import office_file
-
 LETTER = "The rent is 950 EUR."
 
 
 def letter(extension: str) -> bytes:
-    """A document with the text `LETTER`, as LibreOffice saves it."""
-    return office_file(f"<p>{LETTER}</p>", "html", extension)
+    """A document with the text `LETTER`, as LibreOffice has saved it."""
+    return (Path(__file__).with_name("letters") / f"letter.{extension}").read_bytes()
 
 
 def pages(image_format: str, count: int = 1) -> bytes:

@@ -24,6 +24,7 @@ from tests.tools.real_agents.machines import CabledMachines
 
 pytestmark = [
     pytest.mark.ci,
+    pytest.mark.every_commit,
     pytest.mark.root,
     pytest.mark.skipif(bool(CabledMachines.why_not()), reason=CabledMachines.why_not()),
     pytest.mark.timeout(600),

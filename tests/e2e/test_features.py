@@ -52,7 +52,7 @@ from tests.real_ollama import run_with_torch
 from tests.tools.small_model import small_model_store
 from tests.tools.text import THINKING_TEMPLATE, write_tiny_text
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 LAYERS = {"alpha": 3, "beta": 2}
 

@@ -19,6 +19,7 @@ ORDER = CheckOrder("", "llama", GPU, 0, 4, 256, 4, "f16")
 EVERY_STEP = "every kind of step"
 
 
+@pytest.mark.ci
 @linux_only
 def test_each_fault_is_named_by_its_layer_and_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     plug_in(tmp_path, monkeypatch)

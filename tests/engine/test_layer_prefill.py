@@ -91,6 +91,7 @@ def test_parts_of_an_mlx_stage_equal_the_whole(name: str, tmp_path: Path) -> Non
     np.testing.assert_allclose(compute(stepper, restored, [5, 6]), compute(stepper, cache, [5, 6]), atol=2e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", slow_except(WITH_BLOCKS, ["llama", "qwen35"]))
 def test_parts_of_a_llama_stage_equal_the_whole(recipe: str, tmp_path: Path) -> None:
     write_gguf_model(
@@ -117,6 +118,7 @@ def test_parts_of_a_llama_stage_equal_the_whole(recipe: str, tmp_path: Path) -> 
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", slow_except(["llama", "qwen35", "qwen3moe", "gemma3"], ["qwen35"]))
 def test_a_slice_prefills_on_its_first_layers_and_on_its_last(recipe: str, tmp_path: Path) -> None:
     write_gguf_model(recipe, tmp_path)

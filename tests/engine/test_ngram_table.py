@@ -60,6 +60,7 @@ def assert_reads_only_rows(directory: Path, step: Callable[[int], object], rows_
     assert faults < TOKENS * HEADS / 2, "without a prefetch, each row has a fault of its own"
 
 
+@pytest.mark.ci
 @on_linux
 @pytest.mark.parametrize("end", [2, 4], ids=["slice", "whole"])
 def test_llama_cpp_reads_only_the_rows(tmp_path: Path, end: int) -> None:
@@ -78,6 +79,7 @@ def test_llama_cpp_reads_only_the_rows(tmp_path: Path, end: int) -> None:
         assert_reads_only_rows(directory, step)
 
 
+@pytest.mark.ci
 @on_linux
 @pytest.mark.parametrize("bits", [4, 0])
 def test_mlx_reads_only_the_rows(tmp_path: Path, bits: int) -> None:
@@ -102,6 +104,7 @@ def test_a_table_in_fp8_stays_on_the_disk(tmp_path: Path) -> None:
     assert {use.layer for (_, name), use in uses.items() if ".ngram_embedding." in name} == {1}
 
 
+@pytest.mark.ci
 @on_linux
 def test_deepseek_reads_only_the_rows(tmp_path: Path) -> None:
     sizes = {"engram_layer_ids": [1], "engram_vocab_size": ROWS, "engram_num_embeddings": [7 * ROWS]}

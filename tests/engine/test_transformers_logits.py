@@ -26,7 +26,7 @@ STEPS = tuple(itertools.pairwise((0, 5, 6, 61, 62, 126, 190, 193, *range(194, 20
 CLOSE = 0.01
 """The logits have a deviation of 0.4. MLX differs by up to 0.001, and llama.cpp by up to 0.003."""
 
-pytestmark = [pytest.mark.ci, pytest.mark.timeout(900), pytest.mark.parametrize("family", CUTS)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.parametrize("family", CUTS)]
 
 
 def mlx_logits(directory: Path, cuts: Sequence[int], tokens: list[int]) -> Iterator[Any]:

@@ -185,6 +185,7 @@ async def test_a_crash_at_each_write_leaves_whole_copies_of_before_or_after_it(t
         assert await StoredHome(stored.home).contents() == (before := after)
 
 
+@pytest.mark.ci
 async def test_a_failure_at_each_write_is_made_up_by_the_next(tmp_path: Path, disk: FaultyDisk):
     for failing in count():
         stored, numbers = StoredHome(tmp_path / str(failing)), count()
@@ -215,6 +216,7 @@ def pages_by_kind(data: bytes) -> dict[tuple[int, int], list[int]]:
     return kinds
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_checked_at_start", [True, False])
 async def test_damage_in_each_kind_of_page_costs_only_its_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_checked_at_start: bool

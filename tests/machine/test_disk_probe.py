@@ -53,6 +53,7 @@ class Node:
         return SpeedReport((), None, PROBE_SECONDS, outcome, 2 * outcome)
 
 
+@pytest.mark.ci
 async def test_a_real_probe_needs_no_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for library in ("mlx", "llama_cpp"):
         (tmp_path / f"{library}.py").write_text("raise SystemExit('an engine was imported')", encoding="utf-8")

@@ -530,6 +530,7 @@ async def test_a_gpu_that_never_had_time_to_measure_publishes_the_rates_of_both_
     assert node.card[0].speed == SPEED
 
 
+@pytest.mark.ci
 async def test_a_start_beside_a_busy_program_counts_its_load_once_and_is_corrected_when_it_ends(
     node: Node, nursery: trio.Nursery, autojump_clock
 ) -> None:

@@ -265,6 +265,7 @@ def test_discovery_works_without_router_and_name_server() -> None:
     assert second["n1"][:-1] == ["10.99.0.1:7001"]
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @in_namespaces
 def test_discovery_works_over_a_cable_with_nothing_but_ipv6_link_local_addresses() -> None:
@@ -278,6 +279,7 @@ def test_discovery_works_over_a_cable_with_nothing_but_ipv6_link_local_addresses
     assert second["n1"][0].startswith("[fe80::")
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @in_namespaces
 def test_discovery_works_on_a_machine_without_network() -> None:
@@ -288,6 +290,7 @@ def test_discovery_works_on_a_machine_without_network() -> None:
     assert found[0]["n7002"][:-1] == ["127.0.0.1:7002"]
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @in_namespaces
 def test_discovery_follows_a_network_that_appears_later() -> None:

@@ -76,6 +76,7 @@ def test_routes_of_a_kill_switch_are_reported(machine: str, route: str) -> None:
     assert verdict(machine, "accept", STOPPED).startswith(REFUSED)
 
 
+@pytest.mark.ci
 @in_namespaces
 @pytest.mark.root
 @pytest.mark.parametrize(

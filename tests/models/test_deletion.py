@@ -114,6 +114,7 @@ def test_a_copy_that_may_not_be_only_ours_stays(store: ModelStore, case: str) ->
     assert cached() == before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("pulls", [("one", "two"), ("tiny", "one", "two"), ("one", "tiny", "two")])
 def test_a_base_goes_with_its_last_adapter_unless_it_was_pulled(
     store: ModelStore, hub: HubServer, pulls: tuple[str, ...]

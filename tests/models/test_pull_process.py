@@ -20,6 +20,7 @@ async def test_errors_of_the_process_are_raised_here(tmp_path: Path):
         await pull_in_process("smollm-135m", tmp_path, lambda _: None)
 
 
+@pytest.mark.ci
 async def test_cancelling_ends_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     forget_hub_settings(monkeypatch, tmp_path)
     waiting: list[Progress] = []

@@ -55,6 +55,7 @@ def told(home: Path) -> str:
     return finding.text if finding else ""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("ending", "cause"),
     [("os._exit(9)", "it was killed"), ("trace.note_stopping(); compute()", "it crashed ("), ("1 / 0", "ZeroDivision")],
@@ -72,6 +73,7 @@ def test_an_abrupt_end_is_told_once_until_an_orderly_one(tmp_path: Path, ending:
     assert told(tmp_path) == ""
 
 
+@pytest.mark.ci
 def test_a_running_agent_is_no_crash_but_tells_of_the_last_ones(tmp_path: Path) -> None:
     for _ in range(2):
         run_agent(tmp_path, "os._exit(9)")

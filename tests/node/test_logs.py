@@ -96,6 +96,7 @@ def test_following_shows_each_message_once(tmp_path: Path, monkeypatch: pytest.M
     assert [line.split()[-1] for line in result.stdout.splitlines()] == ["one", "two", "three"]
 
 
+@pytest.mark.ci
 def test_the_log_is_bounded_and_its_pages_fit_a_message(tmp_path: Path) -> None:
     with writing_log(tmp_path, (), ()):
         for number in range(400):
@@ -109,6 +110,7 @@ def test_the_log_is_bounded_and_its_pages_fit_a_message(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.ci
 def test_starts_and_losses_outlast_the_log(tmp_path: Path) -> None:
     milestones = ["meshinfer 0.1.0+abc starts.", "ben was lost. `meshinfer doctor` says what to check."]
     with writing_log(tmp_path, (), ()):

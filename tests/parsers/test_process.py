@@ -77,6 +77,7 @@ def test_each_key_has_its_own_process_and_guests_never_displace_the_owner(
     await_end(ada)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("deed", "limits", "error"),
     [

@@ -92,6 +92,7 @@ def assert_no_worse(before: Plan | None, query: PlanQuery, grown: Topology, chan
         assert after.objective_seconds * (1 - HYSTERESIS) <= seconds, change
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_further_laptop_does_no_harm(seed: int) -> None:
     query = household(rng := Random(seed))

@@ -116,6 +116,7 @@ def test_a_clear_during_a_write_wins(store: BlockStore, other: BlockStore, monke
     assert store.usage() == []
 
 
+@pytest.mark.ci
 def test_processes_write_overlapping_layers_at_once(store: BlockStore, directory: Path) -> None:
     writers = [writer(directory, first_layer) for first_layer in "0122"]
     for each in writers:

@@ -105,6 +105,7 @@ def unpacked(target: Path) -> dict[str, str]:
     return {path.relative_to(package).as_posix(): path.read_text() for path in package.rglob("*") if path.is_file()}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("variable", ["PIP_INDEX_URL", "UV_DEFAULT_INDEX"])
 def test_libraries_come_from_the_users_registries_with_their_licences(
     project: Path, registry: Registry, monkeypatch: pytest.MonkeyPatch, variable: str

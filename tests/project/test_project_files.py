@@ -55,6 +55,7 @@ def test_users_get_the_locked_versions_that_are_tested() -> None:
         assert locked.keys() >= {"uv", *_applying(needed, system, python)}, "run ./scripts/lock"
 
 
+@pytest.mark.ci
 def test_the_quick_tests_and_those_of_the_planner_need_no_llama_cpp() -> None:
     quick = re.sub(r"#.*", "", (ROOT / "tests" / "quick.txt").read_text(encoding="utf-8")).split()
     assert (needs_of(quick), needs_of(["tests/planning", "-k", "llama"])) == (["kernels"], [])
@@ -71,6 +72,7 @@ def test_the_package_and_the_installers_accept_the_checked_pythons() -> None:
         assert f"version_info < (3, {int(PYTHONS[-1][2:]) + 1})" in (ROOT / installer).read_text(encoding="utf-8")
 
 
+@pytest.mark.ci
 def test_the_modules_that_texts_run_or_import_exist() -> None:
     """No linter sees a module's name in a script, a workflow, the manual or a string."""
     named = re.compile(

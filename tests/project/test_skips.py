@@ -34,6 +34,7 @@ def skips_without_reason(source: str) -> Iterator[int]:
                 yield node.lineno
 
 
+@pytest.mark.ci
 def test_every_skip_has_a_reason() -> None:
     sources = {path.relative_to(TESTS): path.read_text(encoding="utf-8") for path in TESTS.rglob("*.py")}
     suspects = {path: text for path, text in sources.items() if any(word in text for word in SKIPS | SILENT)}

@@ -82,6 +82,7 @@ def test_a_pass_lasts_until_the_code_changes(clone: Path) -> None:
     assert listed(clone, "a") == [["due", "12345678"]]
 
 
+@pytest.mark.ci
 @pytest.mark.posix("it needs git and sh")
 @pytest.mark.parametrize(
     ("file", "text", "is_due"),

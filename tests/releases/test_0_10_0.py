@@ -46,6 +46,7 @@ def listed(opened: RunningAgent, path: str, headers: dict[str, str] | None = Non
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_files_and_batches_keep_their_owners(opened: RunningAgent) -> None:
     own, clients = EXPECTED["own_file_id"], EXPECTED["key_file_id"]
     assert listed(opened, "/v1/files") & {own, clients} == {own}
@@ -56,6 +57,7 @@ def test_files_and_batches_keep_their_owners(opened: RunningAgent) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_a_collected_batch_leaves_its_skipped_row_empty(opened: RunningAgent, tmp_path: Path) -> None:
     options = ["--output", str(output := tmp_path / "results.csv"), "--home", str(opened.home), "--api", opened.url]
     result = CliRunner().invoke(app, ["batch", "collect", EXPECTED["batch_id"], *options])
@@ -65,6 +67,7 @@ def test_a_collected_batch_leaves_its_skipped_row_empty(opened: RunningAgent, tm
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_a_private_chat_stays_private_and_a_shared_one_shared(opened: RunningAgent) -> None:
     chats = {"private-chat", "shared-chat"}
     assert listed(opened, "/v1/models") >= chats
@@ -74,6 +77,7 @@ def test_a_private_chat_stays_private_and_a_shared_one_shared(opened: RunningAge
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 @pytest.mark.skipif(
     not IS_EXACT, reason="the cache was written on Linux, and other devices may have another block format"
 )

@@ -19,7 +19,7 @@ from tests.releases.conftest import DATA, home_with_batches
 EXPECTED = json.loads((DATA / "0.11.0" / "expected.json").read_text(encoding="utf-8"))
 AS_CLIENT = {"authorization": f"Bearer {EXPECTED['key']}"}
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 from meshinfer.system.agent_process import RunningAgent, agent
 from tests.releases.conftest import DATA, copy_home
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 EXPECTED = json.loads((DATA / "0.1.0" / "expected.json").read_text(encoding="utf-8"))
 

@@ -19,7 +19,7 @@ from tests.releases.conftest import DATA, copy_home
 EXPECTED = json.loads((DATA / "0.1.0-e20d5b3" / "expected.json").read_text(encoding="utf-8"))
 
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from tests.e2e.command import meshinfer
 from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances, wait_until
 from tests.releases.conftest import DATA, copy_home
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 EXPECTED = json.loads((DATA / "0.2.0" / "expected.json").read_text(encoding="utf-8"))
 MODEL = EXPECTED["request"]["model"]

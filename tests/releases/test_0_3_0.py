@@ -18,7 +18,7 @@ from tests.e2e.mesh import IS_EXACT, PLACE_SECONDS, assert_same_text, instances,
 from tests.prefix_cache.store_kit import plain_share
 from tests.releases.conftest import DATA, copy_home
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 EXPECTED = json.loads((DATA / "0.3.0" / "expected.json").read_text(encoding="utf-8"))
 

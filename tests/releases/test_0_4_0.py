@@ -16,7 +16,7 @@ from meshinfer.system.agent_process import RunningAgent, agent
 from tests.e2e.mesh import SETTLE_SECONDS, assert_same_text, wait_until
 from tests.releases.conftest import DATA, copy_home
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 EXPECTED = json.loads((DATA / "0.4.0" / "expected.json").read_text(encoding="utf-8"))
 RENAMED = EXPECTED["model"]

@@ -18,7 +18,7 @@ from meshinfer.system.agent_process import RunningAgent, agent
 from tests.e2e.mesh import IS_EXACT
 from tests.releases.conftest import DATA, copy_home
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 EXPECTED = json.loads((DATA / "0.5.0" / "expected.json").read_text(encoding="utf-8"))
 MODEL = EXPECTED["request"]["model"]

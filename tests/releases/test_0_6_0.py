@@ -14,7 +14,7 @@ from meshinfer.system.agent_process import agent
 from tests.releases.conftest import DATA, copy_home
 from tests.releases.test_0_5_0 import post
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 EXPECTED = json.loads((DATA / "0.6.0" / "expected.json").read_text(encoding="utf-8"))
 

@@ -38,6 +38,7 @@ def opened(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningAgent]:
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_the_mesh_keeps_its_name_and_the_load_that_followed_an_unload(opened: RunningAgent) -> None:
     assert opened.node_id == EXPECTED["node_id"]
     assert httpx.get(f"{opened.url}/name", timeout=60).json()["name"] == "team.local"
@@ -46,6 +47,7 @@ def test_the_mesh_keeps_its_name_and_the_load_that_followed_an_unload(opened: Ru
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_a_file_is_readable_and_a_batch_is_collected(opened: RunningAgent, tmp_path: Path) -> None:
     assert httpx.get(f"{opened.url}/v1/files/{EXPECTED['file_id']}/content", timeout=60).json() == {"custom_id": "a"}
     options = ["--output", str(output := tmp_path / "results.csv"), "--home", str(opened.home), "--api", opened.url]

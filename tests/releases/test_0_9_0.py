@@ -38,12 +38,14 @@ def returned(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningAgent]
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_the_first_mesh_gets_its_name_and_its_file_back(returned: RunningAgent) -> None:
     assert httpx.get(f"{returned.url}/name", timeout=60).json()["name"] == "team.local"
     assert httpx.get(f"{returned.url}/v1/files/{EXPECTED['file_id']}/content", timeout=60).json() == {"custom_id": "a"}
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 def test_the_batch_of_a_workbook_is_collected(returned: RunningAgent, tmp_path: Path) -> None:
     output = tmp_path / "results.xlsx"
     options = ["--output", str(output), "--home", str(returned.home), "--api", returned.url]

@@ -25,7 +25,7 @@ from tests.real_ollama import RealOllama, ollama
 from tests.releases.code import unpack_release
 
 __all__ = ["ollama"]
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 WITHOUT_CORRECTIONS = "e8edff18d6cc75fa8ec5fda5917acdb1e154adfb"
 PULL = """

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshinfer.api.security.access import ACCESS
-from tests import slow_except
+from tests.rotation import rotating_seeds
 from tests.tools.product import run
 from tests.tools.product.history import ACTIONS
 from tests.tools.product.run import RunResult, RunScript, play, shrunk
@@ -99,6 +99,7 @@ def test_a_seed_repeats_exactly() -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 @pytest.mark.posix("simulated homes need POSIX permissions")
 @pytest.mark.parametrize("script", FOUND.values(), ids=FOUND)
 def test_a_fault_that_was_found_stays_fixed(script: RunScript) -> None:
@@ -107,8 +108,9 @@ def test_a_fault_that_was_found_stays_fixed(script: RunScript) -> None:
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 @pytest.mark.posix("simulated homes need POSIX permissions")
-@pytest.mark.parametrize("seed", slow_except(range(300), (1, 2, 3, 7)))
+@pytest.mark.parametrize("seed", rotating_seeds(range(300), 3))
 def test_a_random_script_keeps_every_promise(seed: int) -> None:
     result = play(RunScript.drawn(seed))
     assert not result.violations, result

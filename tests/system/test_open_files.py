@@ -24,6 +24,7 @@ os._exit(0)
 UNLIMITED = resource.RLIM_INFINITY
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "start",
     [

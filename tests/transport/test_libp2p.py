@@ -170,6 +170,7 @@ def test_an_invalid_address_is_bad_input(text):
 # --- peers that go away -------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 async def test_a_killed_process_is_noticed_and_can_return(nodes: Nodes, tmp_path):
     here = await nodes.start("here")
     async with in_a_process(tmp_path / "there") as (process, node_id, address):
@@ -188,6 +189,7 @@ async def test_a_killed_process_is_noticed_and_can_return(nodes: Nodes, tmp_path
         assert await here.call(node_id, "echo", b"back", PATIENCE_SECONDS) == b"back"
 
 
+@pytest.mark.ci
 async def test_a_stopped_process_is_noticed_although_its_sockets_stay_open(nodes: Nodes, tmp_path):
     here = await nodes.start("here", silence_seconds=0.2, ping_timeout_seconds=1.0)
     async with in_a_process(tmp_path / "there") as (process, node_id, address):

@@ -152,6 +152,7 @@ async def test_a_transfer_moves_within_a_piece(three: list[RoutedNode]) -> None:
             assert first + await trio.to_thread.run_sync(b"".join, blocks) == piece
 
 
+@pytest.mark.ci
 async def test_calls_and_gossip_outlast_a_move_of_the_agents_connection(three: list[RoutedNode]) -> None:
     anna, ben, _ = three
     asked, moved = trio.Event(), trio.Event()

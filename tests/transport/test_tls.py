@@ -179,6 +179,7 @@ def open_as_origin(offer: ChannelOffer, own: Certificate) -> None:
     trio.run(be_origin)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("hosts", [("127.0.0.1",), ("127.0.0.1", "127.0.0.2"), ("127.0.0.1", "127.0.0.1")])
 @pytest.mark.parametrize("open_channel", [open_as_runner, open_as_origin])
 def test_a_silent_server_is_reported_before_the_timeout(

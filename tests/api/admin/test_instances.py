@@ -230,6 +230,7 @@ async def test_metrics_count_requests_and_tokens(tmp_path: Path):
     assert "meshinfer_topology_nodes 3.0" in lines
 
 
+@pytest.mark.ci
 async def test_a_draft_model_needs_the_same_vocabulary(tmp_path: Path):
     small = ModelId("fake/small")
 

@@ -60,6 +60,7 @@ async def test_agent_calls_a_tool_and_returns_its_result(tmp_path: Path, ask: An
     assert (answer.content[0].text, answer.stop_reason) == ("Sunny", "end_turn")
 
 
+@pytest.mark.ci
 async def test_hidden_thoughts_do_not_stop_the_pings(tmp_path: Path):
     pace = trio.Event()
     backend = FakeBackend(tmp_path, script=Script(answer="<think>Hm" + "m" * 50, pace=pace))

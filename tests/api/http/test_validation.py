@@ -69,6 +69,7 @@ def refusal(read: Callable[[dict[str, Any]], object], body: dict[str, Any]) -> B
     return None
 
 
+@pytest.mark.ci
 @given(name=st.sampled_from(sorted(ChatBody.model_fields)), value=VALUES)
 def test_every_error_for_a_chat_body_says_what_to_change(name: str, value: Any):
     refused = refusal(parse_chat, {**CHAT, name: value})

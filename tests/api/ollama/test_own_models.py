@@ -65,6 +65,7 @@ async def listed(server: Server) -> list[str]:
     return [each["name"] for each in (await server.http("GET", "/api/tags")).json()["models"]]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", ROUTES)
 @pytest.mark.parametrize("is_from_ollama", [False, True])
 async def test_the_request_comes_first_then_the_model_then_the_protocol(
@@ -189,6 +190,7 @@ async def test_deleting_one_of_two_pulled_names_keeps_the_other(server: Server):
     assert await listed(server) == [f"{MODEL}:latest"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", ROUTES)
 async def test_an_inherited_template_makes_the_prompt_on_every_route(server: Server, path: str):
     text = f'FROM {MODEL}\nTEMPLATE "Q: {{{{ .Prompt }}}} A:"\nPARAMETER num_predict 20'

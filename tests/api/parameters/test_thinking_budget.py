@@ -79,6 +79,7 @@ async def test_a_budget_cuts_only_reasoning(tmp_path: Path, text: str, budget: i
     assert choice["finish_reason"] == ("tool_calls" if CALL in text else "stop")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lost_at", [5, 21, 30])
 async def test_a_failover_changes_no_token(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, lost_at: int):
     del autojump_clock

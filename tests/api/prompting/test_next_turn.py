@@ -101,6 +101,7 @@ def after_a_run(template: str, *, prefills: bool, returns_reasoning: bool = True
     return chat.send("user", "And tomorrow?", TEXTS[template])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("returns_reasoning", [True, False])
 @pytest.mark.parametrize("template", [GPT_OSS, GEMMA, SMOL])
 def test_a_new_message_computes_little_beyond_itself(template: str, returns_reasoning: bool) -> None:

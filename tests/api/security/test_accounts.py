@@ -44,6 +44,7 @@ async def curl(server: Server, path: str, *options: str, user: int = 0, group: P
     return int(output[-3:]), json.loads(output[:-3])
 
 
+@pytest.mark.ci
 @as_root
 async def test_another_account_chats_but_has_only_its_own_data(tmp_path: Path) -> None:
     async with running(tmp_path) as server:

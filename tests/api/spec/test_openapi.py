@@ -107,6 +107,7 @@ def test_each_route_that_reads_json_describes_its_body(routes: list[Route]) -> N
     assert without == {*cancelling, *others, "/instance/{instance_id}/check"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/api/chat", "/instance"])
 def test_errors_have_the_described_form(routes: list[Route], path: str) -> None:
     described = document(routes, needs_key=False)

@@ -138,6 +138,7 @@ def notice(page: Page) -> Locator:
     return page.locator("main > .moved")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", ["kill", pytest.param("suspend", marks=pytest.mark.slow)])
 def test_the_page_goes_on_at_another_laptop_and_returns(room: Room, page: Page, fault: str, tmp_path: Path):
     end = begin(room.node, page)

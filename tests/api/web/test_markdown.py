@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.tools.backend import Script
@@ -97,6 +98,7 @@ def test_only_the_tail_of_a_growing_answer_is_parsed(start_node: Callable[..., A
     assert links == 100
 
 
+@pytest.mark.ci
 def test_long_code_is_coloured_in_parts_and_stays_whole(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node, code = start_node(), 'def f():\n    """a\n\n    def\n    """\n\n' * 80 + "f()"
     node.backend.script = Script(answer=f"```python\n{code}\n```")

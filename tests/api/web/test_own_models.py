@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from playwright.sync_api import expect
 
 PROMPT = 'Say "<b>no</b>".\n# always'
 
 
+@pytest.mark.ci
 def test_an_own_model_from_creation_to_deletion(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     with open_page(start_node(), "#/models") as page:
         page.get_by_role("button", name="Create a model").click()

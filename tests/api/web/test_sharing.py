@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import httpx
+import pytest
 import trio
 from playwright.sync_api import expect
 
@@ -15,6 +16,7 @@ from tests.api.web.test_panels import NAMELESS, TOO_WIDE
 from tests.tools.backend import MODEL_ID, NODE_IDS, Script
 
 
+@pytest.mark.ci
 def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], open_page: Callable[..., Any]) -> None:
     node = start_node(api_key="secret")
     node.backend.script = Script(answer="Hello, phone.")

@@ -52,7 +52,7 @@ def contents(agent: ScriptedAgent) -> list[Any]:
     return [each if isinstance(each, str) else [part.get("text") for part in each] for each in found]
 
 
-@pytest.mark.parametrize("extension", ["docx", pytest.param("pdf", marks=pytest.mark.ci)])
+@pytest.mark.parametrize("extension", ["docx", "pdf"])
 def test_a_document_arrives_from_a_pipe_and_from_the_option(talk: Conversation, agent: ScriptedAgent, extension: str):
     chat(talk, "blind", "How much?", stdin=letter(extension))
     assert contents(agent) == [f"{LETTER}\n\nHow much?"]

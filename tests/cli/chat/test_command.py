@@ -164,6 +164,7 @@ def test_a_response_that_the_context_cuts_fails_the_command(agent: ScriptedAgent
     assert (result.exit_code, result.stdout) == (code, "Par\n")
 
 
+@pytest.mark.ci
 @pytest.mark.posix("a loop of sh, which shares its position in the file with the command")
 def test_loop_over_a_file_keeps_its_lines(agent: ScriptedAgent, tmp_path: Path):
     agent.streams(CHAT, delta("Yes."), delta(finish="stop"), USAGE)

@@ -106,6 +106,7 @@ def test_history_is_private_and_bounded(tmp_path: Path, monkeypatch: pytest.Monk
     assert kept == [f"message {19 - age}\n# more" for age in range(len(kept))]
 
 
+@pytest.mark.ci
 @pytest.mark.posix("needs a pseudo-terminal")
 @pytest.mark.usefixtures("talk")
 def test_terminal_input_is_edited_pasted_dragged_and_recalled(agent: ScriptedAgent, tmp_path: Path):

@@ -98,6 +98,7 @@ def test_each_request_of_windows_starts_the_departure(requests: list[str], code:
     assert (done.returncode, done.stdout) == (code, words), done.stderr
 
 
+@pytest.mark.ci
 @pytest.mark.posix("sends signals")
 @pytest.mark.parametrize(
     ("second", "code", "words"),

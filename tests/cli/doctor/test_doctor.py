@@ -37,6 +37,7 @@ def _only_this_machine(monkeypatch: pytest.MonkeyPatch):
         yield
 
 
+@pytest.mark.ci
 def test_a_broken_model_is_told_with_its_remedy_and_exit_code_1(agent: ScriptedAgent, tmp_path: Path):
     sections = {name: {} for name in ("links", "members", "warnings")}
     broken = {"model_id": "tiny", "state": "broken", "error": "ben is gone"}

@@ -227,6 +227,7 @@ def broken_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sandbox, "start_agent", refuse)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("broken_machine")
 def test_each_failed_part_is_a_line_with_its_log():
     result = CliRunner().invoke(app, ["doctor", "--self-test", "--json"])

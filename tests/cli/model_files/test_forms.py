@@ -142,6 +142,7 @@ def test_a_restrictive_licence_is_named_before_the_download(machine: Machine):
     assert "mistral-5-nano has Mistral's own licence" in said
 
 
+@pytest.mark.ci
 def test_a_model_that_fits_in_no_form_is_refused_before_its_download(machine: Machine):
     machine.hub.repositories[FORMS["llama-3.3-70b"][0].model_id] = machine.hub.repositories[MLX]
     result = machine.run("pull", "llama-3.3-70b")

@@ -23,6 +23,7 @@ from tests.tools.scripted_model import Call, ScriptedModel
 WHY_NOT = needs_root("ip", "unshare", "npm")
 pytestmark = [
     pytest.mark.ci,
+    pytest.mark.every_commit,
     pytest.mark.root,
     pytest.mark.timeout(900),  # the first test also installs the programs
     pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),

@@ -20,6 +20,7 @@ QUESTION = "What is the name of the capital of France?"
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 @pytest.mark.posix("tests/extras/kits/test_blank_laptops.py has this for Windows")
 @pytest.mark.timeout(900)
 def test_a_kit_installs_meshinfer_with_its_model(tmp_path: Path):

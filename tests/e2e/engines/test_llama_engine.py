@@ -17,7 +17,7 @@ from tests.e2e.mesh import FRANCE, RunningAnswer, ask
 from tests.tools.real_agents.agent_group import MODEL, AgentGroup, agent_group, instances
 from tests.tools.real_agents.machines import OneMachine
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 TOKENS = 48
 PARIS = "The capital of France is Paris."

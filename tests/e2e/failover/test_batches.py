@@ -17,7 +17,7 @@ from tests.e2e.mesh import client
 from tests.tools.real_agents.agent_group import HTTP, MODEL, agent_group, instances, wait_for
 from tests.tools.real_agents.machines import OneMachine
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 NAMES = [f"number {each}" for each in range(40)]
 

@@ -30,7 +30,7 @@ from tests.e2e.mesh import (
 )
 from tests.tools.real_agents.machine_faults import kill_for_memory, kills_for_memory_work
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 NAMES = ("alpha", "beta", "gamma")
 STORY = "Write a story about a laptop."

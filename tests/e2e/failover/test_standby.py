@@ -18,7 +18,7 @@ from tests.e2e.mesh import (
     wait_until,
 )
 
-pytestmark = pytest.mark.ci
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
 
 STORY = "Write a story about a laptop."
 TOKENS = 64

@@ -24,6 +24,7 @@ from tests.tools.real_agents.wifi import Radio, WifiLaptops
 
 pytestmark = [
     pytest.mark.ci,
+    pytest.mark.every_commit,
     pytest.mark.root,
     pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not()),
     pytest.mark.timeout(600),

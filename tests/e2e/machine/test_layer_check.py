@@ -30,7 +30,7 @@ from tests.e2e.mesh import (
 from tests.engine.layer_errors import FAULTS
 from tests.engine.llama.faulty_gpu import GPU, linux_only, plug_in
 
-pytestmark = [pytest.mark.ci, linux_only]
+pytestmark = [pytest.mark.ci, pytest.mark.every_commit, linux_only]
 
 
 @contextmanager

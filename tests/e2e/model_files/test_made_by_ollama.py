@@ -19,7 +19,7 @@ from tests.tools.real_agents.agent_group import HTTP, AgentGroup, agent_group, g
 from tests.tools.real_agents.machines import OneMachine
 
 __all__ = ["ollama"]
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 ON_BOTH_ENGINES = ("llama", "qwen2", "qwen35", "qwen35moe", "gemma2", "gemma3text", "gemma3", "gptoss")
 ON_LLAMA_CPP = (
@@ -116,7 +116,6 @@ def test_it_answers_as_in_ollama(group: AgentGroup[OllamaOnFirst], ollama: RealO
     assert store_state(ollama) == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", ["gemma3"])
 def test_an_own_model_outlives_ollamas_file_on_another_disk(
     group: AgentGroup[OllamaOnFirst], ollama: RealOllama, family: str

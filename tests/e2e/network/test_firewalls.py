@@ -28,6 +28,7 @@ from tests.transport.real_transports import OTHER_KEY
 
 pytestmark = [
     pytest.mark.ci,
+    pytest.mark.every_commit,
     pytest.mark.root,
     pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not()),
 ]

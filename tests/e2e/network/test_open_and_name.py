@@ -23,7 +23,11 @@ from tests.mesh.test_name_answers import query
 from tests.tools.real_agents.agent_group import wait_for
 from tests.tools.real_agents.wifi import WifiLaptops
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not())]
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.every_commit,
+    pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not()),
+]
 
 PORT = 52415
 """Each laptop has a network namespace of its own, so this port is free."""

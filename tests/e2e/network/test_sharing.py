@@ -38,7 +38,12 @@ from tests.e2e.mesh import (
     wait_until,
 )
 
-pytestmark = [pytest.mark.ci, pytest.mark.posix("an agent sleeps by SIGSTOP"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.ci,
+    pytest.mark.every_commit,
+    pytest.mark.posix("an agent sleeps by SIGSTOP"),
+    pytest.mark.timeout(600),
+]
 
 STORY = "Write a long story about a laptop."
 

@@ -95,6 +95,7 @@ def test_the_model_decides_whether_its_prompt_is_pooled(includes: bool, tmp_path
     assert np.allclose(whole, after_prompt, atol=1e-5) == includes
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", recorded()["tiny"])
 def test_tiny_models_agree_with_transformers(name: str, tmp_path: Path) -> None:
     directory, card = stored(write_tiny(tmp_path / "source", name), tmp_path, f"tiny/{name}")

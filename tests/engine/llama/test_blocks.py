@@ -152,6 +152,7 @@ def check_other_cuts(recipe: str, directory: Path, kv_format: KvFormat, length: 
     np.testing.assert_allclose(restored, expected, rtol=0, atol=tolerance)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("recipe", "kv_format"),
     [
@@ -188,6 +189,7 @@ def test_an_unknown_layout_has_no_blocks(recipe: str, tmp_path: Path):
     assert stages.stages[0].export_block(1, 9, 9, with_state=True) is None
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", [DENSE, *map(slow, (WINDOW, HYBRID, "glm5-next", "mamba2"))])
 def test_exports_do_not_change_the_sessions_of_a_full_context(
     recipe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -242,6 +244,7 @@ def test_a_parked_cache_is_exported_where_it_lies(recipe: str, tmp_path: Path):
     assert cache.size_bytes > 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", [slow(DENSE), slow(WINDOW), HYBRID])
 def test_a_bad_chain_is_refused_and_leaves_nothing_behind(recipe: str, tmp_path: Path):
     write_gguf_model(recipe, tmp_path)

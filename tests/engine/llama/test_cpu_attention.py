@@ -37,6 +37,7 @@ def run(directory: Path, layers: range, kv_format: KvFormat) -> tuple[list[bytes
     return results, re.findall(r"compute buffer size (?:is|of) +([\d.]+)", "\n".join(lines))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("recipe", "layers", "kv_format"),
     [

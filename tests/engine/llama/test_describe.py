@@ -78,6 +78,7 @@ def counted(card: ModelCard, layers: Iterable[int], tokens: int, sequences: int)
     return total
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ALL)
 def test_a_card_has_the_sizes_that_llama_cpp_allocates(name: str, tmp_path: Path) -> None:
     file = stored(name, tmp_path, weight_type="Q8_0")

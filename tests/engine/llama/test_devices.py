@@ -105,6 +105,7 @@ print(json.dumps(logs))
 """
 
 
+@pytest.mark.ci
 async def test_a_backend_that_fails_leaves_the_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(BACKEND_VARIABLE, str(tmp_path / "missing.so"))
     (cpu,), warning = await find_devices()

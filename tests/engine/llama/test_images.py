@@ -137,6 +137,7 @@ def assert_close(found: Any, expected: Any) -> None:
     np.testing.assert_allclose(found, expected, atol=2e-3 * expected.std())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("family", [name if name == "qwen35" else slow(name) for name in FAMILIES])
 @NEEDS_MTMD
 def test_stages_give_the_logits_of_mtmd_split_or_not(family: str, tmp_path: Path):
@@ -192,6 +193,7 @@ def test_blocks_with_images_are_restored_under_other_cuts(family: str, tmp_path:
     assert_close(prompt.logits(split), prompt.logits(whole))
 
 
+@pytest.mark.ci
 @NEEDS_MTMD
 def test_sessions_with_and_without_images_decode_in_one_batch(tmp_path: Path):
     stages = stages_of(write_vision_model("qwen3vl", tmp_path), (3,))

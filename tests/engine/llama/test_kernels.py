@@ -57,6 +57,7 @@ def test_each_operation_gives_what_ggml_gives_on_any_threads() -> None:
     assert dict(trial_errors(LIBRARY, threads=2)) == found
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("tokens", "keys"), [(5, 34_000), (601, 64)], ids=["speculative step", "long chunk"])
 def test_attention_that_exceeds_its_buffers_is_the_same_on_any_threads(tokens: int, keys: int) -> None:
     found = set()
@@ -75,6 +76,7 @@ def test_attention_that_exceeds_its_buffers_is_the_same_on_any_threads(tokens: i
     assert 0 < error < TOLERANCE
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(RUNNING, ("qwen35moe", "gpt-oss", "lfm2")))
 def test_an_architecture_keeps_its_logits_and_splits_exactly(name: str, tmp_path: Path) -> None:
     plain = write_gguf_model(name, tmp_path / "plain")
@@ -97,6 +99,7 @@ def k_quants(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
     return write_gguf_model(name, tmp_path_factory.mktemp(name), layers=4, keys=WIDE, weight_type=kind, tied=tied)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kv_type", [lc.GGML_TYPE_F16, lc.GGML_TYPE_Q8_0])
 def test_k_quants_split_exactly(k_quants: Path, kv_type: int) -> None:
     kv = {"type_k": kv_type, "type_v": kv_type}

@@ -82,6 +82,7 @@ def assert_same(one: np.ndarray, other: np.ndarray) -> None:
 # --- batches --------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "is_unified"), [("llama", True), ("llama", False), ("mamba2", True), ("deepseek4", True)]
 )

@@ -50,6 +50,7 @@ async def test_a_runner_of_llama_cpp_does_not_load_mlx(tmp_path: Path):
     assert not any("libmlx" in file for file in files)
 
 
+@pytest.mark.ci
 async def test_an_abort_is_reported_with_the_message_of_llama_cpp(tmp_path: Path):
     file = gguf.GGUFReader(write_gguf_model("qwen3moe", tmp_path, layers=2) / "model.gguf", "r+")
     file.fields["qwen3moe.expert_used_count"].parts[-1][0] = 99

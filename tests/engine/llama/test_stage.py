@@ -84,6 +84,7 @@ def test_the_prefix_cache_takes_no_more_ram_than_is_planned(model: Model, monkey
     assert cached(pipeline) == [37]
 
 
+@pytest.mark.ci
 @quick_for("window")
 def test_draft_tokens_are_dropped_after_another_prompt_has_run(model: Model):
     """The prompt takes all cells that have left a window."""
@@ -201,6 +202,7 @@ def test_a_second_copy_of_a_tied_embedding_is_planned(recipe: str, start: int, t
     assert needs.in_ram_anyway(start, 4).weights == embedding
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("ngram_layer", "start", "end"), [(1, 2, 8), pytest.param(5, 0, 4, marks=pytest.mark.slow)], ids=["after", "before"]
 )

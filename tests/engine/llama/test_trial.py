@@ -24,6 +24,7 @@ def fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return plug_in(tmp_path, monkeypatch)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("kind", "reason"), [("wrong 0", "differ from the CPU's"), ("nan 1", "NaN"), ("logged 1", "command buffer")]
 )
@@ -39,6 +40,7 @@ def test_the_faults_that_need_the_layer_check_pass_the_trial(fault: Path, kind: 
     assert not trio.run(run_trial, GPU)
 
 
+@pytest.mark.ci
 def test_a_gpu_that_hangs_fails(fault: Path, monkeypatch: pytest.MonkeyPatch):
     fault.write_text("hang 0")
     monkeypatch.setattr(device_trials, "TRIAL_SECONDS", 1.0)
@@ -57,6 +59,7 @@ def test_a_probe_that_aborts_is_a_fault(fault: Path):
         trio.run(ask_process, ProbeQuestion((("q4_k", LayerShape()),), 0, GPU, "llama", seconds=0.1))
 
 
+@pytest.mark.ci
 def test_the_installer_rejects_a_build_whose_listed_gpu_aborts(fault: Path):
     fault.write_text("abort 0")
     with pytest.raises(MeshinferError, match=r"it fails on Test GPU: .* invalid device function"):

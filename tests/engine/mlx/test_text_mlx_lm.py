@@ -61,6 +61,7 @@ def test_settings_of_mlx_lm_are_read_from_its_source():
     assert tokenizer_defaults("../escape") == {}
 
 
+@pytest.mark.ci
 def test_a_function_as_template_does_not_load_mlx(directory: Path):
     program = (
         "import sys; from pathlib import Path; from meshinfer.text.model import TextModel\n"

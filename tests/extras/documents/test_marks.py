@@ -32,6 +32,7 @@ def filled_rows(text: str) -> tuple[tuple[str, ...], ...]:
     return tuple(filter(any, rows_in(text)))
 
 
+@pytest.mark.slow
 @formats("docx", "odt", "rtf")
 def test_a_contract_keeps_its_marks_and_numbers(kind: str):
     document = saved(MARKED_TEXT, kind)
@@ -42,6 +43,7 @@ def test_a_contract_keeps_its_marks_and_numbers(kind: str):
     assert (filled_rows(document.text), document.notices) == (ROSTER, ())
 
 
+@pytest.mark.slow
 @formats("xlsx", "ods", "xls")
 def test_a_workbook_keeps_its_marks(kind: str):
     document = saved(MARKED_WORKBOOK, kind)
@@ -50,6 +52,7 @@ def test_a_workbook_keeps_its_marks(kind: str):
     assert document.notices == ()
 
 
+@pytest.mark.slow
 @formats("pptx", "odp")
 def test_slides_keep_their_marks(kind: str):
     document = saved(MARKED_SLIDES, kind)
@@ -59,6 +62,7 @@ def test_slides_keep_their_marks(kind: str):
     assert document.text.endswith("[slide template: Confidential]")
 
 
+@pytest.mark.slow
 @formats("html", "epub")
 def test_an_exported_page_or_book_keeps_its_marks(kind: str):
     text = read(office_file(*MARKED_TEXT, kind), f"a.{kind}", with_pictures=False).text
@@ -85,11 +89,13 @@ def test_symbol_fonts_in_rtf_show_their_symbols():
     assert re.fullmatch(r"5 μg ☑ ☒ ☐\s+- .*✓ Keys", text)
 
 
+@pytest.mark.slow
 @formats("xlsx", "ods")
 def test_a_rule_that_strikes_out_cells_is_named(kind: str):
     assert "conditional format" in saved(CHECKLIST, kind).notices[0]
 
 
+@pytest.mark.slow
 def test_a_clause_takes_its_level_from_its_style():
     file = office_file(*MARKED_TEXT, "docx")
     numbering = rb'<w:numPr><w:ilvl w:val="1"/><w:numId w:val="\d+"/></w:numPr>'
@@ -102,6 +108,7 @@ def test_a_clause_takes_its_level_from_its_style():
     assert re.search(r"1\.2 Due date\s+2\. Notice", text)
 
 
+@pytest.mark.slow
 def test_a_chart_shows_its_dates_and_percentages():
     def values(tag: str, code: str, value: float) -> str:
         cache = f'<formatCode>{code}</formatCode><pt idx="0"><v>{value}</v></pt>'

@@ -17,14 +17,15 @@ from tests.extras.documents.producers import flat_odf, office_file
 from tests.extras.documents.sources import LETTER, ROWS, SLIDES, WORKBOOK, html_table, rows_in
 
 
-def formats(usual: str, *others: str):
-    return pytest.mark.parametrize("kind", [usual, *(pytest.param(each, marks=pytest.mark.ci) for each in others)])
+def formats(*kinds: str):
+    return pytest.mark.parametrize("kind", kinds)
 
 
 def saved(source: tuple[str, str], kind: str, *, with_pictures: bool = False):
     return read(office_file(*source, kind), "file", with_pictures=with_pictures)
 
 
+@pytest.mark.slow
 @formats("docx", "odt", "rtf", "pdf")
 def test_a_letter_arrives_whole(kind: str):
     document = saved(LETTER, kind)
@@ -50,7 +51,7 @@ def test_a_letter_arrives_whole(kind: str):
     assert (document.format, rows_in(document.text), document.notices) == (kind, ROWS, ())
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_web_document_of_libreoffice_is_read_as_a_text_document():
     file = office_file(*LETTER, "odt")
     with zipfile.ZipFile(io.BytesIO(file)) as usual, zipfile.ZipFile(web := io.BytesIO(), "w") as archive:
@@ -59,6 +60,7 @@ def test_a_web_document_of_libreoffice_is_read_as_a_text_document():
     assert read(web.getvalue(), "web.odt", with_pictures=False).text == saved(LETTER, "odt").text
 
 
+@pytest.mark.slow
 @formats("xlsx", "ods", "xls")
 def test_a_workbook_keeps_its_sheets_dates_and_computed_values(kind: str):
     text = saved(WORKBOOK, kind).text
@@ -73,6 +75,7 @@ def test_a_workbook_keeps_its_sheets_dates_and_computed_values(kind: str):
     assert "Paid in cash." in text
 
 
+@pytest.mark.slow
 @formats("pptx", "odp")
 def test_slides_keep_their_numbers_notes_and_tables(kind: str):
     document = saved(SLIDES, kind)
@@ -82,7 +85,7 @@ def test_slides_keep_their_numbers_notes_and_tables(kind: str):
     assert rows_in(document.text) == ROWS
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "kind", "text"),
     [(LETTER, "doc", "Paweł"), (SLIDES, "ppt", "Refund")],
@@ -94,7 +97,7 @@ def test_an_old_format_is_read_and_its_gaps_are_named(source: tuple[str, str], k
     assert f".{kind}x" in document.notices[0]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_pasted_scan_goes_to_a_model_with_vision():
     image = (
         f"<draw:image><office:binary-data>{base64.b64encode(scan(1, 'PNG')).decode()}</office:binary-data></draw:image>"
@@ -107,12 +110,13 @@ def test_a_pasted_scan_goes_to_a_model_with_vision():
     assert "picture 1" in saved(source, "docx").notices[0]
 
 
+@pytest.mark.slow
 def test_a_formula_without_a_result_is_reported():
     file = rewritten(office_file(*WORKBOOK, "xlsx"), b"<v>1901</v>", b"<v></v>")  # as openpyxl saves it
     assert any("formulas" in notice for notice in read(file, "a.xlsx", with_pictures=False).notices)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_protected_pdf_file_says_so():
     options = (
         '{"EncryptFile":{"type":"boolean","value":"true"},"DocumentOpenPassword":{"type":"string","value":"secret"}}'
@@ -142,6 +146,7 @@ def test_html_that_is_code_stays_as_it_is(name: str, source: str):
     assert read(source.encode(), name, with_pictures=False).text == source
 
 
+@pytest.mark.slow
 def test_words_form_fields_and_special_characters_arrive():
     def field(data: str) -> str:
         begin = f'<w:r><w:fldChar w:fldCharType="begin"><w:ffData>{data}</w:ffData></w:fldChar></w:r>'
@@ -157,6 +162,7 @@ def test_words_form_fields_and_special_characters_arrive():
     assert read(file, "a.docx", with_pictures=False).text.startswith("10-12μg☒☐Premium")
 
 
+@pytest.mark.slow
 @formats("xlsx", "ods", "xls")
 def test_a_negative_number_that_is_only_red_keeps_its_sign(kind: str):
     assert "-500" in saved(WORKBOOK, kind).text

@@ -89,9 +89,10 @@ def by_libreoffice(name: str) -> str:
     return text_of(office_file(f"<!doctype html><meta charset=utf-8>{PAGES[name]}", "html", "pdf:writer_pdf_Export"))
 
 
-producers = pytest.mark.parametrize("printed", [by_chromium, pytest.param(by_libreoffice, marks=pytest.mark.ci)])
+producers = pytest.mark.parametrize("printed", [by_chromium, pytest.param(by_libreoffice, marks=pytest.mark.slow)])
 
 
+@pytest.mark.ci
 @producers
 @pytest.mark.parametrize(
     ("name", "rows"), [("borderless", ROWS), ("ruled", ROWS), ("wrapped", WRAPPED), ("arabic table", ARABIC_ROWS)]
@@ -251,7 +252,7 @@ def test_entries_and_annotations_stand_beside_their_labels(form: str):
     assert text.endswith("[comment: Ask about pets.]")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_form_of_libreoffice_has_its_entry_and_ticks():
     form = (
         "<form><p>Rent <input name=a value='950 EUR'><p>Pets <input name=b type=checkbox checked>"

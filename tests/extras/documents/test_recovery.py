@@ -14,6 +14,7 @@ _NEW = '<n:novelty xmlns:n="urn:example:2031">{}</n:novelty>'
 _INSERT = '<w:altChunk r:id="added"/>'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "kind", "before", "content"),
     [
@@ -21,11 +22,11 @@ _INSERT = '<w:altChunk r:id="added"/>'
         (LETTER, "docx", "<w:tbl>", "Three pumps failed."),
         (SLIDES, "pptx", "<p:graphicFrame>", "<a:p><a:r><a:t>Three pumps failed.</a:t></a:r></a:p>"),
         (WORKBOOK, "xlsx", "<sheetData>", "Three pumps failed."),
-        pytest.param(LETTER, "odt", "<table:table ", "<text:p>Three pumps failed.</text:p>", marks=pytest.mark.ci),
-        pytest.param(SLIDES, "odp", "<presentation:notes", "Three pumps failed.", marks=pytest.mark.ci),
-        pytest.param(WORKBOOK, "ods", "<text:p>Zoë", "Three pumps failed.", marks=pytest.mark.ci),
-        pytest.param(WORKBOOK, "ods", "</table:table>", "Three pumps failed.", marks=pytest.mark.ci),
-        pytest.param(LETTER, "epub", "<table", "Three pumps failed.", marks=pytest.mark.ci),
+        (LETTER, "odt", "<table:table ", "<text:p>Three pumps failed.</text:p>"),
+        (SLIDES, "odp", "<presentation:notes", "Three pumps failed."),
+        (WORKBOOK, "ods", "<text:p>Zoë", "Three pumps failed."),
+        (WORKBOOK, "ods", "</table:table>", "Three pumps failed."),
+        (LETTER, "epub", "<table", "Three pumps failed."),
     ],
     ids=["docx", "docx-bare", "pptx", "xlsx", "odt", "odp", "ods-cell", "ods", "epub"],
 )
@@ -34,11 +35,13 @@ def test_the_text_of_an_unknown_element_arrives(source: tuple[str, str], kind: s
     assert "Three pumps failed." in read(file, f"a.{kind}", with_pictures=False).text
 
 
+@pytest.mark.slow
 def test_the_text_of_an_unknown_part_arrives():
     file = word_with("", "novelty", "new.xml", _NEW.format("<n:t>Three pumps failed.</n:t>").encode())
     assert "[other text: Three pumps failed.]" in read(file, "a.docx", with_pictures=False).text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "content"),
     [
@@ -54,11 +57,13 @@ def test_an_inserted_document_stands_in_its_place(path: str, content: bytes):
     assert document.notices == ()
 
 
+@pytest.mark.slow
 def test_an_inserted_document_that_cannot_be_read_is_named():
     document = read(word_with(_INSERT, "aFChunk", "part.bin", bytes(64)), "a.docx", with_pictures=False)
     assert "inserted into a.docx" in document.notices[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("body", "error"), [("<w:p/>", "has no text"), (_INSERT, "nothing that can be read")])
 def test_only_an_empty_file_has_no_text(body: str, error: str):
     with pytest.raises(BadInput, match=error):

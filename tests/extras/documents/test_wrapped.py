@@ -42,6 +42,7 @@ def test_a_message_is_decoded(name: str, charset: str, encoding: str):
     assert (found.text, found.notices) == (f"{HEAD}\n\nСтолы прибудут.", ())
 
 
+@pytest.mark.slow
 def test_the_html_version_and_the_attachments_are_read_and_a_bad_one_is_named():
     made = mail("Open this in your browser.")
     made.add_alternative("<p>We deliver <s>12</s> 14 desks.</p>", subtype="html")
@@ -259,6 +260,7 @@ def test_the_beginnings_of_a_choice_keep_its_gaps():
     assert [each.pages for each in beginnings(found, "1-2,5,7-50,")][1:] == ["1-2", "1-2,5", "1-2,5,7", "1-2,5,7-8"]
 
 
+@pytest.mark.slow
 def test_only_the_chosen_messages_of_a_mailbox_give_pictures(tmp_path: Path):
     box, private = mailbox.mbox(tmp_path / "box"), mail()
     private.add_attachment(saved(flag(200, 200), "PNG"), "image", "png", filename="passport.png")

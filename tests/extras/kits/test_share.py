@@ -83,6 +83,7 @@ def test_an_environment_without_pip_gives_that_of_its_python(tmp_path: Path, mon
     assert parse_wheel_filename(pip_wheel(tmp_path).name)[0] == "pip"
 
 
+@pytest.mark.ci
 def test_meshinfer_itself_is_packed_from_a_clone_too(tmp_path: Path):
     with zipfile.ZipFile(pack(metadata.distribution("meshinfer"), tmp_path)) as archive:
         names = set(archive.namelist())

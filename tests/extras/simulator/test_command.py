@@ -28,6 +28,7 @@ def test_answers_under_churn_are_correct_and_repeatable() -> None:
     assert one["violations"] == []
 
 
+@pytest.mark.ci
 def test_without_failures_no_answer_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("trio.to_thread.run_sync", lambda *_: pytest.fail("a thread makes the run depend on real time"))
     run = simulate("--agents", "4")

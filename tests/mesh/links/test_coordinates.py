@@ -63,6 +63,7 @@ def test_coordinates_converge_in_small_networks(title):
     assert found[len(found) // 2] < 0.3
 
 
+@pytest.mark.ci
 def test_coordinates_of_a_hundred_nodes_converge_from_a_dozen_neighbours_each():
     rng = random.Random(2)
     phantom = forty_sites(rng, 100)

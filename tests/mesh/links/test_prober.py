@@ -68,6 +68,7 @@ async def growth_by_bursts() -> int:
     return psutil.Process().memory_info().rss - before
 
 
+@pytest.mark.ci
 def test_bursts_leak_no_memory():
     # A fresh process: in this one, the threads and heaps of earlier tests add megabytes.
     program = f"import trio, {__name__} as probes; print(trio.run(probes.growth_by_bursts))"
@@ -86,6 +87,7 @@ async def test_bursts_stay_within_the_allowance():
             await one.measure(PEER, other.offer(one.certificate_der, (HOST,), MIB), BULK_BYTES)
 
 
+@pytest.mark.ci
 async def test_an_offer_works_once_and_only_for_its_recipient():
     one, other, thief = ProbeListener(HOST), ProbeListener(HOST), ProbeListener(HOST)
     with other.listening():
@@ -189,6 +191,7 @@ def test_the_own_address_comes_from_the_routing_table():
 # --- whole meshes on loopback --------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 async def test_two_agents_measure_their_link_both_ways(nodes: Nodes, tmp_path: Path):
     transports = [await nodes.start("one"), await nodes.start("other")]
     meshes: list[Mesh] = []

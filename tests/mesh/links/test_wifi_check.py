@@ -130,6 +130,7 @@ def faults(report: WifiReport) -> tuple[bool, bool, bool]:
 SEEDS = slow_except(list(range(20)), [0])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(
     "radio",

@@ -95,6 +95,7 @@ def test_a_gguf_model_is_refused_before_its_download(
     assert not store.unfinished()
 
 
+@pytest.mark.ci
 def test_safetensors_are_refused_before_their_download(hub: HubServer, tmp_path: Path) -> None:
     files = hub.repositories["owner/large"] = llama_on_hub()
     files["config.json"] = json.dumps(json.loads(files["config.json"]) | {"num_hidden_layers": 1}).encode()

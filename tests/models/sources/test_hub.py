@@ -112,6 +112,7 @@ def test_a_file_that_the_hub_refuses_to_send_whole_is_fetched_in_ranges(
     store.verify(REPOSITORY, deep=True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", [None, "cut", PAGE, Reply(429)])
 def test_a_large_file_arrives_over_several_connections(
     store: ModelStore, hub: HubServer, monkeypatch: pytest.MonkeyPatch, fault: Reply | str | None
@@ -282,6 +283,7 @@ def test_a_repository_without_usable_weights_is_refused_by_its_names(store: Mode
 # --- interruptions --------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_a_killed_pull_is_resumed(tmp_path: Path, store: ModelStore, hub: HubServer) -> None:
     hub.hold_at = 3 * MIB
     process = subprocess.Popen(
@@ -372,6 +374,7 @@ def test_a_download_waits_a_day_for_the_network(
     store.verify(REPOSITORY, deep=True)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "replies",
     [[Reply(200, body=b"no line")], [Reply(511)], [Reply(403, PAGE.headers)], [Reply(302, {"Location": "?"})] * 21],
@@ -542,6 +545,7 @@ ANSWERS: dict[str, tuple[str, Reply, str, type[MeshinferError], str]] = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("sizes", [True, False])
 @pytest.mark.parametrize("case", ANSWERS)
 def test_each_answer_has_a_sentence_with_a_remedy(

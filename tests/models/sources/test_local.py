@@ -550,6 +550,7 @@ def test_two_names_of_ollama_never_share_an_id(user: Path, store: ModelStore):
     assert stored_settings(store.path(found.model_id)).parameters == {"stop": ["x"]}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("beside", "template", "note"),
     [

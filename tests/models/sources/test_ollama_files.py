@@ -18,7 +18,7 @@ from meshinfer.wire.messages import ModelChunkRequest
 from tests.real_ollama import RealOllama, checkpoints, ollama
 
 __all__ = ["ollama"]
-pytestmark = pytest.mark.ci
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -65,6 +65,7 @@ class Room:
             self.cards[name] = replace(card, transfers=(), models=(HeldModel(MODEL, "digest", SIZE),))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("starts", [(0, 0, 0), (2, 1, 0), (0, 500, 1900), (900, 5, 0)])
 async def test_only_one_laptop_downloads(starts: tuple[int, ...], autojump_clock) -> None:
     room = Room()

@@ -314,6 +314,7 @@ async def test_an_interrupted_spread_fetches_only_the_rest(
     assert (layers(anna), layers(node(nodes, "ben"))) == (((0, 2),), ((2, 4),))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", ["hub", "router", "channel", "stop"])
 async def test_an_interruption_between_downloads_costs_no_bytes(
     hub: HubServer, nodes: dict[NodeId, Node], monkeypatch: pytest.MonkeyPatch, fault: str

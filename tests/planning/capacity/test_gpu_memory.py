@@ -230,6 +230,7 @@ def macs_for(card: ModelCard, count: int, offered_bytes: int) -> list[NodeCard]:
     return [with_llama(node, metal) for node in nodes] if card.on_engine("llama") else nodes
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("known", KNOWN, ids=lambda known: known.alias)
 async def test_a_known_model_plans_on_the_laptops_that_its_line_names(
     known: KnownModel, mac: Mac, tmp_path: Path

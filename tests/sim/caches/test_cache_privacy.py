@@ -69,6 +69,7 @@ def test_a_cleared_conversation_is_gone_from_disks_and_memory() -> None:
     play(scenario)
 
 
+@pytest.mark.ci
 def test_a_cleared_chat_leaves_all_disks_and_other_chats_stay() -> None:
     async def scenario(cluster: Cluster) -> None:
         def sizes() -> list[int]:

@@ -21,6 +21,7 @@ async def hits(mesh: Mesh, salt: str, tokens: int = 2, on_token=None) -> bool:
     return max(mesh.computed.values()) < len(PROMPT) / 2
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("model", [DENSE, RECURRENT], ids=["dense", "recurrent"])
 async def test_each_salt_has_its_own_cache(model: ModelCard, autojump_clock) -> None:
     async with running(2, model) as mesh:
@@ -39,6 +40,7 @@ async def test_each_salt_has_its_own_cache(model: ModelCard, autojump_clock) -> 
         assert [await hits(mesh, salt) for salt in ("eve", "ann", "")] == [False, True, True]
 
 
+@pytest.mark.ci
 async def test_a_salted_response_continues_from_its_replica(autojump_clock) -> None:
     async with running(3, DENSE, replicas=True) as mesh:
         first, lost, heir = mesh.cluster.nodes

@@ -29,6 +29,7 @@ async def place_on_three(mesh: Mesh, workload: Workload) -> None:
     await mesh.place((first, 0, 3), (middle, 3, 6), (last, 6, 8), workload=workload)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", slow_except(FAILOVERS, [("hybrid", 500, 1)]), ids=str)
 async def test_a_failover_computes_at_most_two_blocks_again(case: tuple[str, int, int], autojump_clock) -> None:
     name, length, victim = case

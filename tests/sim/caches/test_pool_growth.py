@@ -116,6 +116,7 @@ def test_a_pool_grows_so_that_a_short_question_runs_beside_a_long_prompt() -> No
     simulate(cluster_of(replace(SPEED, step_seconds=1.0)), scenario, 1)
 
 
+@pytest.mark.ci
 def test_the_usable_context_is_served_and_no_more() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]

@@ -40,6 +40,7 @@ async def cached_tokens(cluster: Cluster, origin: SimNode, prompt: tuple[int, ..
     return tokens[0].cached_tokens
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("victim", [0, *(pytest.param(seat, marks=pytest.mark.slow) for seat in (1, 2))])
 def test_snapshots_outlast_the_loss_of_a_node(victim: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -19,5 +19,6 @@ def test_answers_are_correct_under_churn() -> None:
     assert quiet.violations == churned.violations == []
 
 
+@pytest.mark.ci
 def test_failure_of_another_instance_does_not_delay_an_answer() -> None:
     assert max(churn.gaps(1, failure=True)) <= max(churn.gaps(1, failure=False)) + 0.001

@@ -21,12 +21,14 @@ def test_resuming_beats_restarting_when_stages_fail() -> None:
     assert quiet.steps_per_second > resumed.steps_per_second > restarted.steps_per_second
 
 
+@pytest.mark.ci
 def test_failure_after_the_last_step_changes_nothing() -> None:
     seed = next(seed for seed in range(1000) if next(deaths(1e-3, 16, seed)) == STAGES * 16 + 1)
     quiet = play(0.0, 16, seed, resume=True)
     assert play(1e-3, 16, seed, resume=True) == play(1e-3, 16, seed, resume=False) == quiet
 
 
+@pytest.mark.ci
 def test_failure_at_the_last_step_delays_the_last_token() -> None:
     seed = next(seed for seed in range(10_000) if next(deaths(1e-3, 16, seed)) == STAGES * 16)
     pace = play(1e-3, 16, seed, resume=True)

@@ -63,6 +63,7 @@ async def test_a_new_request_outwaits_a_stall_of_the_last_other_node(autojump_cl
             await chat(cluster)
 
 
+@pytest.mark.ci
 async def test_a_channel_to_an_overloaded_node_may_open_slowly(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

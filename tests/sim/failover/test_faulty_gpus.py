@@ -125,6 +125,7 @@ async def test_a_new_driver_is_checked_again(autojump_clock: MockClock):
         assert home.checks() == 3
 
 
+@pytest.mark.ci
 async def test_a_fault_costs_only_that_model_on_that_gpu(autojump_clock: MockClock):
     async with household(3) as home:
         node = await first_holder(home)
@@ -191,6 +192,7 @@ async def test_a_backup_is_checked_in_advance_so_that_a_failover_does_not_wait(a
         assert home.checks() == 3
 
 
+@pytest.mark.ci
 async def test_a_failover_waits_for_a_check_that_has_not_run(autojump_clock: MockClock):
     async with household(3) as home:
         await home.ask()

@@ -105,6 +105,7 @@ async def test_release_during_a_rebinding_ends_the_process(
         assert case.cluster.fabric.runners_of(case.node.node_id) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("slow", ["start", "stop"])
 async def test_seat_loaded_ahead_again_is_not_affected_by_the_end_of_the_last_one(
     slow: str, autojump_clock: Clock, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ def test_people_are_told_of_models_and_nodes_only(caplog: pytest.LogCaptureFixtu
     assert not re.search(r"\b(seats?|epochs?|instances?|incarnations?|pid|process)\b|[0-9a-f]{12}", told), told
 
 
+@pytest.mark.ci
 def test_backoff_grows_if_a_runner_keeps_crashing_and_no_other_node_can_take_its_seat() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
@@ -87,6 +88,7 @@ def test_backoff_grows_if_a_runner_keeps_crashing_and_no_other_node_can_take_its
     simulate(Cluster(random.Random(1)), scenario, 2)
 
 
+@pytest.mark.ci
 def test_seat_of_a_crashing_runner_moves_to_another_node_without_requests() -> None:
     """Repairs are ten seconds apart, but a failed seat is announced for five. Its failures must still be counted."""
 
@@ -147,6 +149,7 @@ def test_parallel_requests_place_a_lost_instance_once() -> None:
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 6)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seat", [0, 2])
 def test_planner_lost_after_one_commit_does_not_cost_warm_layers(seat: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -185,6 +188,7 @@ def test_planner_lost_after_one_commit_does_not_cost_warm_layers(seat: int) -> N
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 8)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_deleted", [False, True])
 def test_failed_commit_of_a_repair_keeps_warm_layers_unless_the_instance_is_deleted(is_deleted: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -316,6 +320,7 @@ def test_spare_runner_is_kept_for_a_failed_seat_during_its_backoff() -> None:
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 3)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("lost", ["node", "runner"])
 def test_load_in_progress_is_kept_when_another_seat_is_lost(lost: str) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -84,6 +84,7 @@ async def test_the_last_copy_stays(autojump_clock: MockClock) -> None:
         assert not keeper.freed
 
 
+@pytest.mark.ci
 async def test_a_node_that_is_away_counts_briefly_for_new_copies_and_long_for_old_ones(
     autojump_clock: MockClock,
 ) -> None:

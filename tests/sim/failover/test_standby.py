@@ -96,6 +96,7 @@ async def served(count: int = 2, seats: int = 1, **settings: Any) -> AsyncGenera
     assert cluster.network.failures == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("count", "seats", "standbys"), [(2, 1, 1), (3, 2, 2), (2, 2, 1)])
 async def test_a_failover_to_a_standby_loads_nothing(
     autojump_clock: MockClock, count: int, seats: int, standbys: int

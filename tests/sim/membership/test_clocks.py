@@ -31,6 +31,7 @@ def trace(name: str, clocks: dict[str, NodeClocks]) -> list[str]:
     return [*sorted(events), *(repr(answer) for answer in outcome.answers), repr(outcome.settled_seconds)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name",
     slow_except(

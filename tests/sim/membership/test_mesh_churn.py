@@ -105,6 +105,7 @@ async def test_loss_of_most_nodes_at_once_is_detected_in_time(autojump_clock, tm
         await sim.wait(lambda: sim.all_see(rest, by=rest), 3)
 
 
+@pytest.mark.ci
 async def test_slow_node_does_not_count_as_lost_while_it_answers(autojump_clock, tmp_path: Path) -> None:
     """It has more processes than cores: it runs only now and then, and then answers everything that has arrived."""
     async with simulated_mesh(tmp_path, SimNetwork(latency_seconds=0.002)) as sim:

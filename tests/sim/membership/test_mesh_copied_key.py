@@ -62,6 +62,7 @@ async def test_copied_key_is_detected_and_reported(
         assert sim.cards[second].card.warning == ""
 
 
+@pytest.mark.ci
 async def test_the_warning_goes_when_the_copy_is_gone(autojump_clock, tmp_path: Path) -> None:
     async with simulated_mesh(tmp_path) as sim:
         first, *others = sorted(await sim.gather(3))
@@ -76,6 +77,7 @@ async def test_the_warning_goes_when_the_copy_is_gone(autojump_clock, tmp_path: 
         await sim.wait(lambda: all(first in of().by_id and of().by_id[first].addresses == own for of in held), 60)
 
 
+@pytest.mark.ci
 async def test_outbidding_is_bounded_even_if_the_copy_is_unreachable(autojump_clock, tmp_path: Path) -> None:
     async with simulated_mesh(tmp_path) as sim:
         first, *others = sorted(await sim.gather(3))

@@ -22,7 +22,7 @@ from meshinfer.wire.codec import PROTOCOL_VERSION, encode
 from meshinfer.wire.messages import VIEW_DIGESTS
 from meshinfer.wire.roster import ROSTER, RosterEntry
 from meshinfer.wire.warning_topics import WarningTopic
-from tests import slow_except
+from tests.rotation import rotating_seeds
 from tests.sim.failover.test_leaving import place_on
 
 pytestmark = pytest.mark.ci
@@ -189,7 +189,7 @@ async def test_a_roster_in_anothers_name_is_refused(autojump_clock) -> None:
         await assert_one_mesh(cluster, cluster.nodes, [])
 
 
-@pytest.mark.parametrize("seed", slow_except(range(12), [0]))
+@pytest.mark.parametrize("seed", rotating_seeds(range(12)))
 @pytest.mark.parametrize("across", [False, True], ids=["each in its own half", "each in the other half"])
 async def test_removals_in_both_halves_end_in_one_mesh_without_both(seed: int, across: bool, autojump_clock) -> None:
     async with mesh_of(6, seed) as cluster:
@@ -396,7 +396,7 @@ class History:
                 assert roster.code not in other.roster.roster.codes
 
 
-@pytest.mark.parametrize("seed", slow_except(range(24), [1]))
+@pytest.mark.parametrize("seed", rotating_seeds(range(24)))
 async def test_removal_is_final_in_any_order_of_events(seed: int, autojump_clock) -> None:
     async with mesh_of(5, seed) as cluster:
         history, founders = History(cluster, rng := random.Random(seed)), ids(cluster.nodes)

@@ -15,6 +15,7 @@ from tests.tools.chaos_simulation import play
 SAMPLE = firewall_scenarios()[::9]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("scenario", slow_except(SAMPLE, [SAMPLE[0], SAMPLE[-1]]), ids=[each.name for each in SAMPLE])
 def test_every_promise_holds_behind_firewalls(scenario: Scenario) -> None:
     outcome = play(scenario, SAMPLE.index(scenario))

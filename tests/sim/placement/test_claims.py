@@ -96,6 +96,7 @@ def test_only_more_urgent_work_interrupts_a_response(
     assert household.turns == ([A, B, A] if overtakes else [A, B])
 
 
+@pytest.mark.ci
 def test_a_chat_at_another_node_keeps_its_model_between_its_messages() -> None:
     async def scenario(nursery: trio.Nursery) -> None:
         nursery.start_soon(household.answer, 0, A, FLEX, 8)
@@ -108,6 +109,7 @@ def test_a_chat_at_another_node_keeps_its_model_between_its_messages() -> None:
     assert household.turns == [A, B, A]
 
 
+@pytest.mark.ci
 def test_equal_priorities_take_turns() -> None:
     async def scenario(nursery: trio.Nursery) -> None:
         for model_id in (A, B):
@@ -119,6 +121,7 @@ def test_equal_priorities_take_turns() -> None:
     assert 4 <= len(household.turns) <= 6, "each client has sent about 15 requests"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("busy", "waited_turns"), [(ORDINARY, 6), (CHAT, 12)])
 def test_a_batch_does_not_starve(busy: int, waited_turns: int, monkeypatch: pytest.MonkeyPatch) -> None:
     turn_seconds = 96 / waited_turns  # ordinary responses must end within a quarter of a turn

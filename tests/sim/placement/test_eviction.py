@@ -87,6 +87,7 @@ def test_a_node_frees_its_own_idle_model_for_a_pull_and_keeps_the_options_of_its
     simulate(cluster_of(), scenario, 2)
 
 
+@pytest.mark.ci
 def test_a_request_waits_for_a_model_that_is_never_idle() -> None:
     async def scenario(cluster: Cluster) -> None:
         one, other = cluster.nodes

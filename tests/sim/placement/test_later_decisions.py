@@ -33,6 +33,7 @@ from meshinfer.topology.card import NodeCard
 from meshinfer.wire.messages import Place
 from meshinfer.wire.model_records import CLIENT_KEY, OWN, ModelRecord
 from tests import slow_except
+from tests.rotation import rotating_seeds
 
 A, B = ModelId("a"), ModelId("b")
 MODELS = [model_card((8 * MIB,) * 4, model_id=name, digest=f"{index:02x}" * 24) for index, name in enumerate((A, B))]
@@ -144,6 +145,7 @@ def play[T](
 ON_FIRST, ON_SECOND, SPLIT = (100, 1), (1, 100), (30, 30)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("how", slow_except(["off", "asleep", "apart"], ["off", "asleep"]))
 @pytest.mark.parametrize("memory_mib", slow_except([ON_FIRST, ON_SECOND, SPLIT], [ON_SECOND]))
 def test_an_unload_reaches_a_node_that_was_away(how: str, memory_mib: tuple[int, ...]) -> None:
@@ -379,7 +381,7 @@ async def outcome(room: Room, steps: list[Step], pinned: tuple[str, ...], *, has
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seed", slow_except(range(20), [0]))
+@pytest.mark.parametrize("seed", rotating_seeds(range(20)))
 def test_absences_do_not_change_the_outcome_of_any_commands(seed: int) -> None:
     rng = random.Random(seed)
     steps, ahead_seconds = random_steps(rng), tuple(rng.choice([-HOUR, 0.0, HOUR]) for _ in range(NODES))

@@ -80,6 +80,7 @@ def test_request_after_a_deletion_does_not_get_the_deleted_instance() -> None:
     simulate(scenario, 4)
 
 
+@pytest.mark.ci
 def test_request_uses_the_instance_with_enough_context_before_and_after_a_repair() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, small, large = cluster.nodes[0], Workload(64, 1), Workload(256, 1)
@@ -133,6 +134,7 @@ def test_planner_unaware_of_a_deletion_places_at_the_first_request() -> None:
     simulate(scenario, 4)
 
 
+@pytest.mark.ci
 def test_encoded_activations_serve_ordinary_requests_and_survive_a_repair() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
@@ -261,6 +263,7 @@ def test_instance_deleted_right_after_its_placing_is_placed_again() -> None:
     simulate(scenario, 3)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("deleting", [0, 1, 2])
 def test_deletion_ends_the_answers_of_an_instance(deleting: int) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -302,6 +305,7 @@ def test_deletion_ends_the_requests_that_wait_for_an_instance() -> None:
     simulate(scenario, 3)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_shown", [True, False])
 def test_instance_without_epochs_left_is_replaced_by_another_replica(is_shown: bool) -> None:
     async def scenario(cluster: Cluster) -> None:

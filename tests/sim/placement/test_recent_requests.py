@@ -29,6 +29,7 @@ def fast_layers(mesh: TimedMesh) -> int:
     return next(seat.layers for seat in instance.placement.seats if seat.node_id == mesh.nodes[0].node_id)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("origin", [0, 1])
 def test_a_long_first_prompt_gets_stages_of_equal_time(origin: int) -> None:
     async def main() -> None:
@@ -103,6 +104,7 @@ def test_stale_sizes_give_way_only_to_another_origin() -> None:
     assert window.announced() == ()
 
 
+@pytest.mark.ci
 def test_a_weak_third_node_does_not_slow_down_a_split_model() -> None:
     runs, faults = added_nodes.compare("split", "300", "chat", [2, 3])
     assert not faults, runs

@@ -44,6 +44,7 @@ def test_both_models_are_placed_if_both_fit(seed: int) -> None:
     simulate(Cluster(rng, memory_bytes=NODE_BYTES, others=(SMALL,), speed=SPEED), scenario, 7)
 
 
+@pytest.mark.ci
 def test_requests_waiting_for_one_model_do_not_delay_another() -> None:
     """One node plans both models. It waits for two suspended nodes, and handles a limited number of calls at a time."""
 

@@ -13,7 +13,7 @@ from meshinfer.base.units import GIB, parse_bytes
 from meshinfer.extras.simulator.phantoms import dense_model
 from meshinfer.planning.costs.cost import HYSTERESIS
 from meshinfer.topology.speed import LinkSpeed
-from tests.__init__ import slow_except
+from tests.rotation import rotating_seeds
 from tests.sim.whole_agents import simulate
 from tests.tools.machine_cards import announce_main
 from tests.tools.planning_household import SOFTWARE_SECONDS, PlanningHousehold
@@ -50,7 +50,8 @@ async def make(home: PlanningHousehold, change: str) -> None:
     await home.measured()
 
 
-@pytest.mark.parametrize("seed", slow_except(range(100), range(4)))
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", rotating_seeds(range(100), 2))
 def test_an_assumed_change_predicts_the_plan_that_follows(seed: int) -> None:
     draw, kind = random.Random(seed), KINDS[seed % len(KINDS)]
     laptops = [SimLaptop(draw.uniform(0.5, 8), draw.randint(3, 9) * GIB) for _ in range(draw.randint(2, 3))]

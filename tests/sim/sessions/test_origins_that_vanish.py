@@ -37,6 +37,7 @@ def sessions(cluster: Cluster) -> int:
     return sum(len(runner.sessions) for runner in cluster.fabric.runners)
 
 
+@pytest.mark.ci
 async def test_sessions_end_when_their_origin_is_disconnected(autojump_clock) -> None:
     async with three_of(5) as cluster, trio.open_nursery() as nursery:
         origin = await an_origin_without_a_seat(cluster)
@@ -74,6 +75,7 @@ async def test_answer_continues_when_its_origin_resumes_after_the_session_was_fr
         assert freed == [0]
 
 
+@pytest.mark.ci
 async def test_runner_that_freezes_before_it_learns_of_the_loss_is_detected(
     autojump_clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

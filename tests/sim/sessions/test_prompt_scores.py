@@ -27,6 +27,7 @@ async def scores(mesh: Mesh, victim=None) -> list[float | None]:
     return [each.logprob for each in found]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("model", [DENSE, RECURRENT], ids=["dense", "recurrent"])
 async def test_a_failover_and_a_warm_cache_change_no_score(model: ModelCard, autojump_clock) -> None:
     async with running(3, model, replicas=True) as mesh:

@@ -58,6 +58,7 @@ def test_model_too_large_for_one_node_answers_through_any_node(seed: int) -> Non
     simulate(scenario, seed)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_parallel_requests_at_all_nodes_create_one_instance(seed: int) -> None:
@@ -80,6 +81,7 @@ def test_parallel_requests_at_all_nodes_create_one_instance(seed: int) -> None:
     simulate(scenario, seed)
 
 
+@pytest.mark.ci
 @given(seeds, st.booleans(), st.integers(2, 3))
 @few
 def test_answer_continues_exactly_after_a_node_is_lost(seed: int, stops: bool, stages: int) -> None:
@@ -124,6 +126,7 @@ def test_answer_continues_exactly_after_a_node_is_lost(seed: int, stops: bool, s
     simulate(scenario, seed, count=4)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_model_that_no_longer_fits_fails_clearly_and_is_served_again_later(seed: int) -> None:
@@ -146,6 +149,7 @@ def test_model_that_no_longer_fits_fails_clearly_and_is_served_again_later(seed:
     simulate(scenario, seed, count=2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_open_ended", [False, True])
 def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(is_open_ended: bool) -> None:
     """If the client set no limit, the answer ends at the end of the smaller context."""
@@ -179,6 +183,7 @@ def test_answer_continues_with_less_context_if_the_reserved_one_no_longer_fits(i
     whole_agents.simulate(Cluster(random.Random(1), model=model, settings=SHORT_WAIT), scenario, 3)
 
 
+@pytest.mark.ci
 def test_short_answer_does_not_reduce_the_context_of_a_long_one() -> None:
     """After a loss, a smaller context would do for the short answer. It waits first, so that the node can come back."""
 
@@ -230,6 +235,7 @@ def test_killed_runner_is_replaced_without_a_request(seed: int) -> None:
     simulate(scenario, seed)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_lost_planner_leaves_no_leases_behind(seed: int) -> None:
@@ -317,6 +323,7 @@ def test_memory_of_cut_seats_is_not_used_for_a_spare_runner() -> None:
     whole_agents.simulate(Cluster(random.Random(1), overhead_bytes=12 * MIB), scenario, count=2)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_repair_planned_with_a_lost_node_keeps_the_other_layers(seed: int) -> None:
@@ -474,6 +481,7 @@ def test_instance_deleted_during_its_repair_stays_deleted(seed: int) -> None:
     simulate(scenario, seed, count=4)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_answer_avoids_a_stage_that_its_origin_cannot_reach(seed: int) -> None:

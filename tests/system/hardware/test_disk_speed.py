@@ -17,6 +17,7 @@ Measure = Callable[[Path], float]
 pytestmark = pytest.mark.parametrize("measure", [mapped_read_rate, parallel_read_rate])
 
 
+@pytest.mark.ci
 def test_the_disk_is_read_and_no_file_is_left(tmp_path: Path, measure: Measure) -> None:
     before = read_bytes()
     assert measure(tmp_path) > 0

@@ -71,6 +71,7 @@ client.connect((sys.argv[1], int(sys.argv[2])))
 sys.stdin.read()"""
 
 
+@pytest.mark.ci
 @pytest.mark.posix("Windows has a table of all connections")
 @with_all_families
 def test_macos_27_finds_a_client_among_the_accounts_processes(

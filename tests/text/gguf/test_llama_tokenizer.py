@@ -43,6 +43,7 @@ def without_llama(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "installed_extras", tuple)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", ["tiny", "Phi-3"])  # its special tokens strip the spaces after them
 def test_ids_are_those_of_llama_cpp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, name: str) -> None:

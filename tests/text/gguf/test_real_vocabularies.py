@@ -77,6 +77,7 @@ def test_every_vocabulary_with_cases_is_listed() -> None:
     assert sorted(path.name.removesuffix(".gguf.inp") for path in folder().glob("*.inp")) == VOCABULARIES
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(VOCABULARIES, ("qwen35", "llama-spm", "deepseek-coder", "falcon")))
 def test_the_conversion_gives_the_original_tokens(name: str) -> None:
     tokenizer = tokenizer_of(read_header(folder() / f"{name}.gguf").metadata)
@@ -99,6 +100,7 @@ def test_gemma_4_as_ollama_stores_it_gives_the_original_tokens(tmp_path: Path, a
         assert b"".join(model.token_text(each)[1] for each in expected) == text.encode()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(PRE_TOKENIZERS, ("gpt-4o", "dbrx", "viking", "deepseek-llm")))
 def test_each_pre_tokenizer_splits_like_llama_cpp(tmp_path: Path, name: str) -> None:
     # A vocabulary of code has tokens across digits, signs and spaces, so a wrong split shows.

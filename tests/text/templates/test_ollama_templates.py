@@ -44,6 +44,7 @@ def test_a_malformed_template_is_refused(source: str) -> None:
         GoChatTemplate(source, now)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "source",
     [

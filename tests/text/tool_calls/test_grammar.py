@@ -63,6 +63,7 @@ def accepts(form: CallFormat, text: str, *, special: bool = False, **changed: An
     return matcher.try_consume_tokens(token_ids) == len(token_ids) and matcher.is_accepting()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("special", [False, True])
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.parser)
 def test_every_form_is_accepted_and_wrong_calls_are_not(form: CallFormat, special: bool):

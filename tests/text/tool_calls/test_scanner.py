@@ -146,6 +146,7 @@ def as_text(value: Any) -> str:
     return json.dumps(value, sort_keys=True)
 
 
+@pytest.mark.ci
 @every_form
 def test_random_arguments_survive_the_round_trip(form: CallFormat) -> None:
     for seed in range(40):
@@ -163,6 +164,7 @@ def rejected_rest(form: CallFormat, tools: Any, text: str) -> bytes:
     return text.encode()[matcher.try_consume_tokens(list(text.encode())) :]
 
 
+@pytest.mark.ci
 @every_form
 def test_a_forced_call_allows_random_arguments(form: CallFormat) -> None:
     for seed in range(8):
@@ -178,6 +180,7 @@ def test_a_forced_call_allows_xml_and_recursive_schemas(form: CallFormat) -> Non
     assert not rejected_rest(form, tools, form.write([("f", value)]))
 
 
+@pytest.mark.ci
 @every_form
 def test_a_call_that_ends_inside_a_value_is_never_complete(form: CallFormat) -> None:
     value = {"path": "a", "text": 'x</parameter>\n"}} </arg_value> )] END'}
@@ -188,6 +191,7 @@ def test_a_call_that_ends_inside_a_value_is_never_complete(form: CallFormat) -> 
     assert read(form, text[: text.index("END")]).calls == []
 
 
+@pytest.mark.ci
 @every_form
 def test_damaged_calls_read_alike_in_any_chunks(form: CallFormat) -> None:
     rng, text = random.Random(0), form.write([("f", {"path": "a", "text": "b\nc", "n": [1, {"d": "e"}]})] * 2)
@@ -210,6 +214,7 @@ def test_a_file_may_contain_the_markup_of_calls(form: CallFormat) -> None:
         assert read(form, form.write(("f", each) for each in values)) == Read(calls=values)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", [QWEN, COMMON_FORMAT, NAMED["gemma4"]], ids=lambda form: form.parser)
 def test_a_call_of_a_megabyte_streams_with_linear_work(form: CallFormat, monkeypatch: pytest.MonkeyPatch) -> None:
     copied, cursor_slice, raw = list[int](), TextCursor.slice, Buffer.raw

@@ -124,6 +124,7 @@ def test_blocks_of_a_whole_model_serve_stages_with_shadows_and_the_reverse(name:
         assert list(target.origin.cached.values()) == [len(cached)]
 
 
+@pytest.mark.ci
 @on_a_cpu
 @pytest.mark.parametrize("gpu", [False, True])
 @pytest.mark.parametrize("name", slow_except(["llama", *FAMILIES], ["gemma3_text"]))

@@ -81,6 +81,7 @@ def test_a_model_in_half_precision_reads_its_own_type(dtype):
     assert mx.abs(keys - given).max() < 0.05
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kv_format", FORMATS)
 def test_attention_over_stored_rows_is_that_over_their_decoding(kv_format):
     for width, (length, context) in product(WIDTHS, [(1, 1100), (2, 7), (150, 300)]):

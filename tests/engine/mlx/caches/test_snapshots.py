@@ -55,6 +55,7 @@ def test_caches_of_mlx_lm_are_restored(name: str):
     assert sizes[2][0] == sizes[3][0] < sizes[2][1]
 
 
+@pytest.mark.ci
 def test_a_cache_of_a_model_s_own_class_is_restored():
     model = model_of(tiny_config("deepseek_v41"))
     snapshot_sizes(Stage(model, 0, len(model.layers)))

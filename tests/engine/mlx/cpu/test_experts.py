@@ -62,6 +62,7 @@ def interleaved(module: nn.Module) -> None:
     interleave_weights(module, (array for _, array in flat))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tokens", [1, 2, 5, 130])
 @pytest.mark.parametrize(
     "kinds", [("q4_k", "q4_k", "q6_k"), ("q8_0", "q4_0", "q5_k"), ("q3_k", "q8_0", "q4_1")], ids=str

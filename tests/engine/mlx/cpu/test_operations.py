@@ -57,6 +57,7 @@ def difference(ours: mx.array, plain: mx.array, least_tolerance: float = 0.0) ->
     return "" if error < max(least_tolerance, TOLERANCES[ours.dtype]) else f"off by {error:.1e}"  # NaN is not less
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("case", CASES)
 def test_an_operation_gives_what_mlx_gives(case: str, plain_results: Results) -> None:
     least = ROUNDED if case.startswith("quantized_matmul, ") else 0.0

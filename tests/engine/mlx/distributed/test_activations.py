@@ -99,6 +99,7 @@ def test_bytes_are_those_that_the_planner_expects(encoding: ActivationEncoding):
     assert sum(array.nbytes for array in arrays) == 3 * 64 * encoded_bytes_per_element(encoding, 4)
 
 
+@pytest.mark.ci
 def test_a_sure_answer_keeps_its_tokens(smollm2: Path):
     """Two hops. In this answer, each token is far more likely than the next one."""
     tokenizer = load_tokenizer(smollm2)

@@ -52,6 +52,7 @@ def only_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PromptLookup, "guess", lambda _: [])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("sampling", [GREEDY, SEEDED, PENALISED], ids=["greedy", "seeded", "penalised"])
 @pytest.mark.parametrize("name", slow_except(["llama", "gpt2"], ["llama"]))
 def test_draft_changes_no_answer(name: str, sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
@@ -66,6 +67,7 @@ def test_draft_changes_no_answer(name: str, sampling: Sampling, monkeypatch: pyt
         pipeline.assert_free()
 
 
+@pytest.mark.ci
 def test_losses_and_sessions_that_join(monkeypatch: pytest.MonkeyPatch):
     fix_draft_length(monkeypatch, 3)
     monkeypatch.setattr(drafting, "READ_TOKENS", CONTEXT)  # these pipelines never wait, so it reads nothing meanwhile

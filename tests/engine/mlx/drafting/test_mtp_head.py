@@ -60,6 +60,7 @@ def test_a_head_computes_as_that_of_mlx_vlm(name: str, tmp_path: Path):
         assert mx.allclose(outputs_of(tmp_path / "head", embedded, hidden), expected, atol=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", CONFIGS)
 def test_original_and_converted_files_give_the_same_head(name: str, tmp_path: Path):
     original, converted = (write_checkpoint(tmp_path / str(bits), name, bits=bits) for bits in (0, 8))

@@ -66,6 +66,7 @@ def drafts_of_mlx_vlm(language: Any, drafter: Any, tokens: Sequence[int], count:
     return drafted
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("cuts", "bits"), [((2,), 0), pytest.param((), 8, marks=pytest.mark.slow)])
 def test_it_drafts_as_mlx_vlm_does(cuts: tuple[int, ...], bits: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(PromptLookup, "guess", lambda *_: [])  # Prompt lookup is off, so only the head drafts.
@@ -100,6 +101,7 @@ def test_a_separate_head_equals_the_embedded_one(tmp_path: Path):
     assert mx.array_equal(embedded, separate)
 
 
+@pytest.mark.ci
 def test_a_model_that_0_6_0_stored_gets_its_head_once(tmp_path: Path):
     write_with_head(tmp_path / "model", tmp_path / "head", 4)
     store = ModelStore(tmp_path / "store")

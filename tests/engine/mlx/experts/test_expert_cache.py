@@ -144,6 +144,7 @@ def assert_same(found: Any, expected: Any) -> None:
     np.testing.assert_allclose(found, expected, rtol=0, atol=0 if PLATFORM.keeps_weights else 0.1, equal_nan=False)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("layout", slow_except(LAYOUTS, USUAL))
 def test_the_fewest_slots_give_the_resident_logits(layout: str, tmp_path: Path) -> None:
     LAYOUTS[layout](tmp_path)
@@ -173,6 +174,7 @@ def test_slots_in_the_files_order_give_the_logits_of_interleaved_k_quants(bits: 
     assert_same(in_bits(bits, lambda: logits(seat)), in_bits(bits, lambda: logits(resident)))
 
 
+@pytest.mark.ci
 @on_a_cpu
 @pytest.mark.parametrize(
     ("layout", "arithmetic", "shares_memory"),
@@ -199,6 +201,7 @@ def test_each_device_gets_the_logits_and_the_memory_of_its_plan(
         assert seat.weight_bytes == resident.weight_bytes - saved
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("gpu", [False, True])
 @pytest.mark.parametrize("bounds", [((0, 2),), ((0, 1), (1, 2))])
 def test_batches_of_sessions_get_the_resident_tokens(gpu: bool, bounds: Any, many: Path) -> None:
@@ -252,6 +255,7 @@ def test_a_layers_misses_take_one_wait_as_far_as_the_read_buffers_hold_them(
     assert mx.array_equal(result, resident(x, chosen))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_converted", [False, True])
 def test_waves_on_a_gpu_have_the_rows_of_its_batched_kernel(
     is_converted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -398,6 +402,7 @@ def test_a_replaced_or_deleted_model_goes_on_in_its_loaded_version(many: Path, t
     assert_same(logits(seat), expected)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_grouped", [False, True])
 def test_a_part_waits_for_its_experts_and_reads_no_hole(
     is_grouped: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -439,6 +444,7 @@ def test_only_an_adapter_on_the_experts_keeps_them_in_memory(tmp_path: Path) -> 
                 load(directory, 2)
 
 
+@pytest.mark.ci
 def test_an_earlier_card_of_an_fp8_checkpoint_is_corrected(tmp_path: Path) -> None:
     def earlier(directory: Path, model_id: ModelId, watch: ProgressObserver) -> ModelCard:
         return replace(engine_jobs.describe(directory, model_id, watch), revision=2, has_resident_experts=False)

@@ -80,6 +80,7 @@ def logits(directory: Path, engines: Sequence[Any], bounds: Sequence[int]) -> An
     return result
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name", [name if name in ("llama+3", *HYBRIDS) else pytest.param(name, marks=pytest.mark.slow) for name in MODELS]
 )

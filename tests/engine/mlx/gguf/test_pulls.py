@@ -120,6 +120,7 @@ def test_a_converted_model_of_the_hub_is_found_by_its_tag_and_repaired(
     assert [path.read_bytes() for path in store.path(model_id).glob("model*")] == [file.read_bytes()]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", HYBRIDS)
 def test_a_hybrid_that_an_earlier_release_stored_gains_mlx_and_keeps_its_digest_and_pieces(
     name: str, store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

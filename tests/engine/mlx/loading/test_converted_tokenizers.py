@@ -116,6 +116,7 @@ def test_what_cannot_be_converted_is_refused(files: dict[str, Any], reason: str,
     assert not (directory / "tokenizer.json").exists()
 
 
+@pytest.mark.ci
 def test_a_converted_tokenizer_is_stored_with_the_model(sentencepiece_model: bytes, tmp_path: Path) -> None:
     directory = write_tiny_model(tmp_path / "tiny")
     (directory / "tokenizer.json").unlink()

@@ -33,6 +33,7 @@ def described(directory: Path, name: str, dtype: mx.Dtype = mx.bfloat16) -> Mode
     return describe_model(directory, NAME)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(CONFIGS, USUAL))
 def test_card_matches_the_weights_of_seats(name: str, tmp_path: Path) -> None:
     card = described(tmp_path, name)

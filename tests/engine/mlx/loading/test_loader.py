@@ -88,6 +88,7 @@ def test_last_seat_of_a_tied_model_holds_the_embedding(tmp_path: Path) -> None:
     assert seat.weight_bytes == sum(map(float32_bytes, [*whole.layers[3:], inner.norm, inner.embed_tokens]))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", CONFIGS)
 def test_split_seats_give_the_same_logits_as_one_seat(name: str, tmp_path: Path) -> None:
     whole = write_model(tmp_path, name, dtype=mx.float32)

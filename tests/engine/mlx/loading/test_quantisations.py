@@ -24,6 +24,7 @@ MXFP8 = {"group_size": 32, "bits": 8, "mode": "mxfp8"}
 NVFP4 = {"group_size": 16, "bits": 4, "mode": "nvfp4"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("packing", "config", "kind"),
     [

@@ -132,6 +132,7 @@ runner.main()
 """
 
 
+@pytest.mark.ci
 def test_a_runner_reports_a_failed_allocation_in_a_step(tmp_path: Path) -> None:
     model = write_tiny_llama(tmp_path / "tiny")
     runner = RunnerUnderTest(FAILING_RUNNER)
@@ -161,6 +162,7 @@ runner.main()
 """
 
 
+@pytest.mark.ci
 def test_a_gpu_queues_no_more_work_than_the_plan_has_memory_for(tmp_path: Path) -> None:
     model = write_tiny_llama(tmp_path / "tiny")
     runner = RunnerUnderTest(RUNNER_ON_A_GPU.replace("LIMIT_FILE", repr(str(tmp_path / "limit"))))

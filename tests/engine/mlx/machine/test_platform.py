@@ -162,6 +162,7 @@ def test_a_compiled_library_of_a_wheel_needs_no_compiler(
     assert built_library() in libraries(kernels)
 
 
+@pytest.mark.ci
 @linux
 def test_libraries_that_cannot_be_loaded_are_told_and_leave_nothing(kernels: Path, compiler: Path) -> None:
     write_compiler(compiler, 'echo broken >"$to"')

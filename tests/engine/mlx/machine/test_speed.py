@@ -36,6 +36,7 @@ SMALL = LayerShape(hidden=256, intermediate=512, heads=4, kv_heads=2, vocabulary
 GIB = 2**30
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "kind",
     slow_except(
@@ -54,6 +55,7 @@ def test_every_kind_gives_valid_rates(kind: str) -> None:
     assert measured.speed.flops_per_second > 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_gpu", [False, True])
 def test_rates_are_those_of_a_simulated_machine(is_gpu: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The GPU makes each step wait for 0.3 ms, and compiles for longer than the probe may take."""
@@ -173,6 +175,7 @@ def test_measured_layers_compute_no_subnormal_numbers(kind: str) -> None:
     assert not hidden.any().item()
 
 
+@pytest.mark.ci
 def test_time_is_shared_among_kinds() -> None:
     """With a clock that advances one second per call, every kind is still measured, with few calls."""
     looks = iter(range(10_000))
@@ -251,6 +254,7 @@ def job(*arguments: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(command, capture_output=True, timeout=120, check=False)
 
 
+@pytest.mark.ci
 def test_job_prints_one_line_of_json() -> None:
     done = job(
         "--kinds", "float32,q4g64", "--shapes", f"{SMALL},{SMALL}", "--seconds", "0", "--memory-bytes", "1000000"
@@ -262,6 +266,7 @@ def test_job_prints_one_line_of_json() -> None:
     assert report.memory.usable_bytes == 1_000_000
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("arguments", [("--kinds", "nonsense"), ("--kinds", "float32", "--shapes", "7x7")])
 def test_job_reports_invalid_arguments(arguments: tuple[str, ...]) -> None:
     done = job("--seconds", "0", *arguments)

@@ -55,6 +55,7 @@ def notices(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.name == NOTICES]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("family", recorded())
 def test_a_checkpoint_gives_the_tokens_of_transformers_without_a_fallback(
     family: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -73,6 +74,7 @@ def test_only_blocks_with_another_base_of_rope_are_outdated(family: str, was_wro
     assert stepper_of(loaded(written(tmp_path, family))).block_format.endswith(" rope") == was_wrong
 
 
+@pytest.mark.ci
 @needs_kernels
 @pytest.mark.parametrize("mode", PACKINGS)
 @pytest.mark.parametrize("family", ["granitemoe", "deepseek_v3"])

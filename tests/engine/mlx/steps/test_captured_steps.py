@@ -83,6 +83,7 @@ OTHER_CACHES = [
 ]  # fmt: skip
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", OTHER_CACHES)
 @pytest.mark.parametrize("lengths", [[2], [1, 3], [2, 9]], ids=["alone", "padded", "padded beyond the window"])
 def test_windows_and_states_are_captured(name, lengths):
@@ -194,6 +195,7 @@ def test_seats_run_captured_steps(monkeypatch):
     assert runs
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["llama", "qwen3_moe", "gpt_oss", "qwen3_5"])
 @pytest.mark.parametrize("capturing", slow_except([{0}, {1}, {0, 1}], [{1}]), ids=str)
 def test_any_tensor_rank_can_capture(tmp_path, name, capturing):

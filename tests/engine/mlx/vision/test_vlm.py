@@ -102,6 +102,7 @@ def test_the_extra_and_its_types_are_those_that_are_tested():
     assert CONFIGS.keys() == {*VLM_FAMILIES, "mistral5"}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(MAIN_TYPES, MAIN_TYPES[:2]))
 def test_stages_at_all_cut_points_give_the_logits_of_mlx_vlm(models: Models, name: str):
     stages = stages_of(models(name), CUTS[name])
@@ -174,6 +175,7 @@ def test_no_weight_is_read_before_its_file_has_arrived(tmp_path: Path, name: str
     assert difference(logits_of([stage], SHORT), expected) < CLOSE
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "table", "layer"), [("qwen4_exp", ".shards.", 1), ("deepseek_v41", ".1.engram.embed.", 1)]
 )

@@ -42,6 +42,7 @@ def verify(stepper: MlxStage, start: int, end: int, rejected: int) -> Any:
     return logits[: end - start]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("length", slow_except([12, 270], [12]))
 @pytest.mark.parametrize("name", slow_except([*ROLLED_BACK, "mistral5"], ROLLED_BACK))
 def test_logits_and_blocks_equal_those_without_draft_tokens(name: str, length: int, tmp_path: Path):

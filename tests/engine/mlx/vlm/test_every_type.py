@@ -79,6 +79,7 @@ def test_every_package_of_mlx_vlm_is_classified():
     assert not any(map(is_supported, _OTHER_NAMES))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(sorted(_GENERAL_TYPES), ["glm4v_moe", "mistral_large4"]))
 def test_logits_are_those_of_mlx_vlm(name: str, tmp_path: Path):
     write_type(tmp_path, name)

@@ -54,6 +54,7 @@ class Language(nn.Module):
         return SimpleNamespace(logits=outputs[-1] + outputs[3] if self.quirk == "taps" else outputs[-1])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "cuts", "batches"),
     [

@@ -203,6 +203,7 @@ async def test_a_batch_waits_while_its_laptop_is_on_battery(tmp_path: Path, monk
         assert (await when(server, batch)).request_counts.completed == 2
 
 
+@pytest.mark.ci
 async def test_one_line_waits_for_all_and_commands_name_its_batch(tmp_path: Path):
     backend: Any = FakeBackend(tmp_path)
     backend.batches = DetachedRequests()
