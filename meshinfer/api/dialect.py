@@ -18,7 +18,7 @@ from meshinfer.base.units import format_wait
 from meshinfer.text.completion import TextDelta
 from meshinfer.text.interface import Continuation, TextSide
 from meshinfer.text.tool_calls.parser import CallDelta
-from meshinfer.wire.records import LOWEST_LOGPROB, DraftCounts, Sampling
+from meshinfer.wire.records import LOWEST_LOGPROB, DraftCounts, Sampling, StageReports
 from meshinfer.wire.requests import FinishReason, Generated, Waiting
 
 
@@ -187,6 +187,8 @@ class Timing:
     """Start of the session, after the prompt was tokenized."""
     token_times: tuple[float, ...] = ()
     """The arrival time of each token. Recorded only for benchmark requests (`ExactPrompt`)."""
+    step_times: tuple[tuple[int, StageReports], ...] = ()
+    """For the same requests, each decode step's times, with the number of tokens up to its end."""
     node_ids: tuple[NodeId, ...] = ()
     """The nodes that computed the completion, in pipeline order."""
     loaded_at: float = 0.0

@@ -49,7 +49,7 @@ from meshinfer.sessions.events import EventStream
 from meshinfer.text.completion import TextAnswer, TextDelta
 from meshinfer.text.interface import TextSide
 from meshinfer.text.library import TextLibrary
-from meshinfer.wire.records import DraftCounts, Sampling
+from meshinfer.wire.records import DraftCounts, Sampling, StageReports
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, GenerateRequest, Waiting
 
 log = logging.getLogger(__name__)
@@ -355,6 +355,7 @@ class Generation:
         node_ids: tuple[NodeId, ...] = ()
         helpers: tuple[NodeId, ...] = ()
         drafts: DraftCounts | None = None
+        step_times: list[tuple[int, StageReports]] = []
         uncounted, generated = self._counted_tokens(index, session), 0
         with self._metrics.session() as clock:
             async with within_budget(self._generate, session, prepared.thinking_budget, answer) as events:
@@ -376,6 +377,7 @@ class Generation:
                                 self._cached_tokens += event.cached_tokens
                             if self.request.exact_prompt:
                                 token_times.append(trio.current_time())
+                                step_times += [(event.index, event.times)] * bool(event.times)
                             delta = answer.push(event)
                         case Finished(reason, node_ids):
                             delta = answer.finish(is_complete=reason == "stop")
@@ -415,6 +417,7 @@ class Generation:
             timing = Timing(
                 started_at=started_at,
                 token_times=tuple(token_times),
+                step_times=tuple(step_times),
                 node_ids=node_ids,
                 loaded_at=loaded_at,
                 first_token_at=first_token_at or ended_at,

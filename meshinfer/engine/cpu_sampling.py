@@ -19,7 +19,8 @@ import hashlib
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import cache, lru_cache
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -39,9 +40,20 @@ _NOISE_TOKENS = 8
 _NEGLIGIBLE_WEIGHT = 1e-12
 """Tokens this much less likely than the likeliest are left out. Together they weigh less than a float32's rounding."""
 _COUNTED_BLOCKS = 16
+_SOFTMAX_ERROR = 1e-4
+"""A bound for the rounding error in a sum of a GPU's probabilities."""
 _MASK_VALUES = np.array([-np.inf, 0], np.float32)
 _THREEFRY_ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
 _THREEFRY_PARITY = 0x1BD11BDA
+
+
+class LikelyTokens(NamedTuple):
+    """The likeliest tokens of a row, in any order, as a GPU has selected them."""
+
+    ids: Row
+    logits: Row
+    probabilities: Row
+    """Among the whole vocabulary, at temperature 1."""
 
 
 def sample_rows(logits: Row, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> list[Sample]:
@@ -54,24 +66,27 @@ def sample_rows(logits: Row, inputs: Sequence[SampleInput], vocab_size: int | No
         MeshinferError: the logits contain NaN or infinity.
     """
     size = checked_size(logits.shape, inputs, vocab_size)
-    return sample_with([RowSampler(each, size) for each in inputs], logits)
+    return sample_with([RowSampler(each, size) for each in inputs], logits.__getitem__)
 
 
 def sample_with(
     samplers: Sequence[RowSampler],
-    rows: Sequence[Row] | Row,
-    maxima: Row | None = None,
+    row: Callable[[int], Row],
+    candidates: Callable[[int], LikelyTokens | None] = lambda _: None,
     go_on: Callable[[list[int]], None] | None = None,
 ) -> list[Sample]:
     """Sample as `sample_rows` does, with prepared samplers.
 
     Args:
         samplers: one for each row.
-        rows: the logits.
-        maxima: the maximum of each row's whole blocks, if a GPU has computed them.
-        go_on: called with the tokens as soon as they are known, unless one is a stop token. It may overwrite `rows`.
+        row: returns a row of logits. It is not called if the row's candidates suffice.
+        candidates: returns those of a row, if a GPU has selected them.
+        go_on: called with the tokens as soon as they are known, unless one is a stop token. It may overwrite the rows.
     """
-    picks = [each.pick(rows[at], None if maxima is None else maxima[at]) for at, each in enumerate(samplers)]
+    picks = [
+        each.pick(row(at)) if (token := each.pick_among(candidates(at))) is None else token
+        for at, each in enumerate(samplers)
+    ]
     # Fail on NaN or infinite logits (float16 overflow), which would otherwise yield an arbitrary token.
     if broken := [at for at, token in enumerate(picks) if token < 0]:
         raise not_numbers(broken)
@@ -80,17 +95,23 @@ def sample_with(
     return [each.with_logprobs(token) for each, token in zip(samplers, picks, strict=True)]
 
 
-def draft_sample(row: Row, given: SampleInput) -> Sample:
-    """Sample a draft token, with an estimate of its log-probability if that is wanted. Raises as `sample_rows` does.
+def draft_sample(given: SampleInput, size: int, row: Callable[[], Row], candidates: LikelyTokens | None) -> Sample:
+    """Sample a draft token, with an estimate of its log-probability. Raises as `sample_rows` does.
 
-    The exact value takes a millisecond for 248,000 logits. Of each unlikely block, only the maximum is counted.
+    A draft need not be exact. So it is chosen among the candidates even if another token might win. Without candidates,
+    only the maximum of each unlikely block counts, because the exact probability takes a millisecond for 248,000 logits.
     """
+    sampler = RowSampler(replace(given, sampling=replace(given.sampling, top_logprobs=-1)), size)
+    if candidates and (token := sampler.pick_among(candidates, is_exact=False)) is not None:
+        probability = candidates.probabilities[(candidates.ids == token).argmax()]
+        return Sample(token, math.log(probability) if probability else LOWEST_LOGPROB)
+    return _estimated(sampler, row())
+
+
+def _estimated(sampler: RowSampler, row: Row) -> Sample:
     maxima = _block_maxima(row)
-    plain = replace(given, sampling=replace(given.sampling, top_logprobs=-1)) if given.wants_logprobs else given
-    if (token := RowSampler(plain, len(row)).pick(row, maxima)) < 0:
+    if (token := sampler.pick(row, maxima)) < 0:
         raise not_numbers([0])
-    if not given.wants_logprobs:
-        return Sample(token)
     highest, blocks = maxima.max(), _best_blocks(maxima, _COUNTED_BLOCKS)
     maxima[blocks] = -np.inf
     total = np.exp(np.append(_logits_of(row, blocks, ()), maxima) - highest).sum()
@@ -178,6 +199,18 @@ def _exponential_noise(seed: int, first: int, count: int) -> Row:
     return -np.log(np.maximum(uniform, np.finfo(np.float32).tiny))
 
 
+def _noise_of(seed: int, index: int, size: int) -> Row:
+    later = index % _NOISE_TOKENS
+    return _exponential_noise(seed, index - later, noise_count(size))[later]
+
+
+def prepare_noise(sampling: Sampling, indices: range, size: int) -> None:
+    """Draw the noise of these tokens in advance, which takes 0.05 ms for each."""
+    if not SampleInput(sampling, 0).is_greedy:
+        for index in range(indices.start - indices.start % _NOISE_TOKENS, indices.stop, _NOISE_TOKENS):
+            _noise_of(sampling.seed, index, size)
+
+
 # --- one row --------------------------------------------------------------------------------------
 
 
@@ -188,37 +221,97 @@ class RowSampler:
         self.given, self._size, settings = given, size, given.sampling
         self._scored: Row | None = None
         """The logits for the log-probabilities."""
-        later = given.index % _NOISE_TOKENS
-        self._noise = (
-            None
-            if given.is_greedy
-            else _exponential_noise(settings.seed, given.index - later, noise_count(size))[later]
-        )
-        self._repeated = self._answer = self._dry = self._grammar = None
+        self._noise = None if given.is_greedy else _noise_of(settings.seed, given.index, size)
+        self._repeated = self._answer = self._dry = None
         if settings.repetition_penalty not in (0, 1):
-            self._repeated = _distinct_ids(latest(given.seen, settings.penalty_last_n), size)
+            self._repeated = _fewer_ids(latest(given.seen, settings.penalty_last_n), size)
         if settings.presence_penalty or settings.frequency_penalty:
             self._answer = np.asarray(latest(given.seen[given.prompt_tokens :], settings.penalty_last_n), np.intp)
         if settings.dry_multiplier:
             self._dry = with_dry_penalty(settings, given.seen, np.zeros(size, np.float32))
-        if given.allowed is not None:
-            self._grammar = _MASK_VALUES.take(token_flags(given.allowed, size))
+        self._has_penalties = bool(settings.logit_bias) or self._repeated is not None or self._answer is not None
         self._stops = [token for token in given.stop_token_ids if token < size] * (given.index < settings.min_tokens)
         """The stop tokens, while `min_tokens` forbids them."""
 
-    def pick(self, logits: Row, known_maxima: Row | None) -> int:
+    def pick_among(self, candidates: LikelyTokens | None, *, is_exact: bool = True) -> int | None:
+        """The token that `pick` would choose, or None if that depends on the rest of the row.
+
+        Penalties and a grammar can only lower the other tokens' logits. So it suffices that the filters exclude a token
+        with the lowest candidate's logit, and that the other tokens' probability cannot move the limit of top-p.
+        """
+        if candidates is None or not self._takes_candidates:
+            return None
+        given, settings, ids = self.given, self.given.sampling, candidates.ids.astype(np.intp)
+        logits = self._lowered(ids, candidates.logits)
+        best = logits.argmax()
+        probability, is_unchanged = float(candidates.probabilities[best]), logits[best] == candidates.logits[best]
+        if is_unchanged and probability > max(0.5, settings.top_p) + _SOFTMAX_ERROR and settings.temperature <= 1:
+            return int(ids[best])
+        floor = candidates.logits.min()
+        if math.isnan(probability) or not logits[best] > floor:
+            return None
+        if self._noise is None:
+            return int(ids[logits == logits[best]].min())
+        weigh(settings, given.index, logits, weights := np.empty_like(logits))
+        is_complete = not is_exact or 0 < settings.top_k <= np.count_nonzero(logits > floor)
+        if not (is_complete or self._excludes_others(candidates, np.append(logits, floor), weights)):
+            return None
+        ids, weights = ids[weights > 0], weights[weights > 0]
+        sums = np.bincount(blocks := ids // BLOCK, weights)
+        weights *= blocks == (sums / self._noise[: len(sums)]).argmax()
+        return int(ids[(weights / self._noise[ids % BLOCK - BLOCK]).argmax()])
+
+    @property
+    def _takes_candidates(self) -> bool:
+        given, settings = self.given, self.given.sampling
+        if given.wants_logprobs or self._dry is not None or given.may_exclude_likeliest or settings.top_n_sigma:
+            return False
+        raises = min(settings.presence_penalty, settings.frequency_penalty) < 0 or 0 < settings.repetition_penalty < 1
+        return not (raises or any(bias > 0 for _, bias in settings.logit_bias))
+
+    def _lowered(self, ids: NDArray[np.intp], logits: Row) -> Row:
+        """The logits of `ids` after penalties, with minus infinity for forbidden tokens."""
+        is_allowed = ids < self._size
+        if self._has_penalties:
+            row, ids = _scratch_row(self._size), ids * is_allowed
+            row[ids[is_allowed]] = logits[is_allowed]
+            logits = self._penalise(row)[ids]
+        if (bits := self.given.allowed) is not None:
+            is_allowed &= ids < 8 * len(bits)
+            is_allowed &= np.frombuffer(bits or b"\0", np.uint8).take(ids >> 3, mode="clip") >> (ids & 7) & 1 == 1
+        for token in self._stops:
+            is_allowed &= ids != token
+        return np.where(is_allowed, logits, np.float32(-np.inf))
+
+    def _excludes_others(self, candidates: LikelyTokens, logits: Row, weights: Row) -> bool:
+        """Whether the filters keep the same tokens, if the others are as likely as they can be. `logits` ends with one."""
+        settings, least = self.given.sampling, float(candidates.probabilities.min())
+        count = self._size
+        if least and settings.temperature <= 1:
+            count = min(count, (1 + _SOFTMAX_ERROR - float(candidates.probabilities.sum())) / least)
+        with np.errstate(over="ignore"):
+            unfiltered = np.exp((logits - logits.max()) / np.float32(max(settings.temperature, 1e-30)))
+        if unfiltered[-1] < _NEGLIGIBLE_WEIGHT:
+            return True
+        top_p = min(1.0, settings.top_p * (1 + count * float(unfiltered[-1] / unfiltered.sum())))
+        weigh(replace(settings, top_p=top_p), self.given.index, logits, unfiltered)
+        return not unfiltered[-1] and np.count_nonzero(unfiltered) == np.count_nonzero(weights)
+
+    def pick(self, logits: Row, known_maxima: Row | None = None) -> int:
         """The token, or -1 if the logits are not finite."""
-        row = self._penalised(logits := logits[: self._size])
-        maxima = _block_maxima(row, known_maxima if row is logits else None)
+        row = logits = logits[: self._size]
+        if self._has_penalties:
+            row = self._penalise(logits.copy())
+        maxima = known_maxima if row is logits and known_maxima is not None else _block_maxima(row)
         if not math.isfinite(maxima.max()):
             return -1
         if self._dry is not None:
             row = row + self._dry
         if self.given.wants_logprobs:
             self._scored = row.copy() if row is logits else row
-        if self._grammar is not None:
-            row = row + self._grammar
-        if self._dry is not None or self._grammar is not None:
+        if (allowed := self.given.allowed) is not None:
+            row = row + _MASK_VALUES.take(token_flags(allowed, self._size))
+        if self._dry is not None or allowed is not None:
             maxima = _block_maxima(row)
         return self._choose(row, maxima)
 
@@ -241,12 +334,9 @@ class RowSampler:
         top = sorted(((index, logprob(index)) for index in likeliest), key=lambda entry: (-entry[1], entry[0]))
         return Sample(token, logprob(token), tuple(top))
 
-    def _penalised(self, row: Row) -> Row:
-        """The logits after bias and penalties."""
+    def _penalise(self, row: Row) -> Row:
+        """Apply bias and penalties in place."""
         settings, repeated, answer = self.given.sampling, self._repeated, self._answer
-        if not settings.logit_bias and repeated is None and answer is None:
-            return row
-        row = row.copy()
         for token, bias in dict(settings.logit_bias).items():
             row[token] += np.float32(bias)
         if repeated is not None:
@@ -290,19 +380,24 @@ class RowSampler:
         return int(blocks[place]) * BLOCK + int((weights[place] / noise[-BLOCK:]).argmax())
 
 
-def _distinct_ids(ids: Sequence[int], vocab_size: int) -> NDArray[np.intp]:
-    """The distinct ids in `ids`, found without sorting: 128,000 tokens contain only a few thousand distinct ids."""
+def _fewer_ids(ids: Sequence[int], vocab_size: int) -> NDArray[np.intp]:
+    """`ids`, without duplicates if they are many: 128,000 tokens contain only a few thousand distinct ids."""
+    if len(ids) <= 4 * BLOCK:
+        return np.asarray(ids, np.intp)
     occurs = np.zeros(vocab_size, bool)
     occurs[np.asarray(ids, np.intp)] = True
     return np.flatnonzero(occurs)
 
 
-def _block_maxima(row: Row, known: Row | None = None) -> Row:
-    """The maximum of each block, or NaN if it has one. `known` has those of the first blocks."""
-    if known is None:
-        return np.maximum.reduceat(row, np.arange(0, len(row), BLOCK))
-    whole = min(len(known), len(row) // BLOCK)
-    return np.append(known[:whole], _block_maxima(row[whole * BLOCK :])) if whole * BLOCK < len(row) else known[:whole]
+@cache
+def _scratch_row(size: int) -> Row:
+    """A row in which only the candidates' values count."""
+    return np.zeros(size, np.float32)
+
+
+def _block_maxima(row: Row) -> Row:
+    """The maximum of each block, or NaN if it has one."""
+    return np.maximum.reduceat(row, np.arange(0, len(row), BLOCK))
 
 
 def _logits_of(row: Row, blocks: NDArray[np.intp], excluded: Sequence[int]) -> Row:

@@ -31,6 +31,7 @@ from meshinfer.models.formats.gguf_architectures import (
     with_known_pre_tokenizer,
 )
 from meshinfer.models.formats.gguf_mlx import BLOCKS, is_hybrid, mlx_config, mlx_refusal
+from meshinfer.models.formats.gguf_mtp import with_head_for_mlx
 from meshinfer.models.formats.gguf_names import unknown_keys, unknown_tensors, unknown_tokenizer
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
@@ -155,7 +156,8 @@ def _describe(
         return card, dict(uses)
     other, its_uses = llama.describe(directory, model_id, card.digest)
     both = {key: _joined(uses.get(key, TensorUse(UNUSED)), use) for key, use in its_uses.items()}
-    return replace(card, engines=(*card.engines, *other.engines), vision=other.vision, file_type=other.file_type), both
+    card = replace(card, engines=(*card.engines, *other.engines), vision=other.vision, file_type=other.file_type)
+    return with_head_for_mlx(card), both
 
 
 def _joined(of_mlx: TensorUse, of_llama: TensorUse) -> TensorUse:

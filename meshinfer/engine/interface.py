@@ -265,11 +265,6 @@ class LayerPrefill(Protocol):
         ...
 
 
-class SubmitAhead(Protocol):
-    def __call__(self, tokens: Array, carried: Sequence[Array] = (), /) -> None:
-        """Submit a prepared decode step. `tokens` has one id for each row, as a list or from the sampler's `go_on`."""
-
-
 class EngineStage(Protocol):
     """A loaded range of layers, with a KV cache for each running session.
 
@@ -354,6 +349,10 @@ class EngineStage(Protocol):
     def wait(self) -> None:
         """Wait until the latest step is computed. Only a step without results needs this."""
         return
+
+    def take_device_seconds(self) -> float | None:
+        """For how long the device has computed since the last call. None if the engine cannot tell that from its own work."""
+        return None
 
     # Conversion between engine arrays and plain buffers.
 
@@ -476,11 +475,11 @@ class EngineStage(Protocol):
         """Prepare the expected next decode step. Called while the runner is idle."""
         return
 
-    def prepare_ahead(self, control: StepControl) -> SubmitAhead | None:
-        """Prepare the decode step that follows `control`, on an asynchronous stage. None if it cannot run ahead.
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
+        """Prepare the decode step that follows `control`, on an asynchronous stage with the whole model. None if it cannot.
 
-        The result is called before any other method, or never. After that call, the next `forward` is this step, without
-        the rows that have sampled a stop token.
+        The result submits that step, and takes the tokens from the sampler's `go_on`. It is called before any other
+        method, or never. After that call, the next `forward` is this step, without the rows that have sampled a stop token.
         """
         del control
         return None
@@ -605,12 +604,6 @@ class SampleInput:
         return self.sampling.temperature == 0 or self.sampling.top_p < _TOP_P_GREEDY or self.sampling.top_k == 1
 
     @property
-    def reads_all_logits(self) -> bool:
-        """Whether the request changes or scores the logits, so that their blocks' maxima do not suffice."""
-        sampling = self.sampling
-        return self.wants_logprobs or self.allowed is not None or bool(sampling.logit_bias) or needs_history(sampling)
-
-    @property
     def may_exclude_likeliest(self) -> bool:
         """Whether typical-p or XTC may remove the likeliest token, so that greedy decoding must apply the filters."""
         sampling = self.sampling
@@ -638,6 +631,10 @@ class Sampler(Protocol):
     @property
     def waits_for_device(self) -> bool:
         """Whether each call waits for a GPU, so that it is faster to sample all draft positions in one call."""
+        ...
+
+    def expect(self, sampling: Sampling, indices: range, vocab_size: int) -> None:
+        """Prepare to sample a session's tokens with these indices, while a GPU computes their logits."""
         ...
 
     def sample(

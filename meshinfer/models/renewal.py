@@ -36,7 +36,7 @@ from meshinfer.models.formats.embedders import embedder_settings, task_by_name
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES, mlx_refusal
-from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, gguf_head_card, with_stored_head
+from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, gguf_head_card, with_head_for_mlx, with_stored_head
 from meshinfer.models.formats.mtp import FAMILIES, head_files
 from meshinfer.models.formats.vision import VISION_FAMILIES, vision_card
 from meshinfer.models.manifest import has_code
@@ -131,14 +131,14 @@ def _vision_of(directory: Path, card: ModelCard) -> VisionCard | None:
 
 
 def _with_gguf_head(directory: Path, card: ModelCard) -> ModelCard:
-    """Return `card` with the MTP head of its GGUF file added, if the card has no head yet."""
+    """Return `card` with the MTP head of its GGUF file added for each engine that lacks it."""
     is_known = card.model_type not in HEAD_TENSORS or card.any_head or card.embedder
     if is_known or not card.on_engine(LLAMA_ENGINE) or not (files := stored_gguf(directory)):
-        return card
+        return with_head_for_mlx(card)
     header = with_stored_head(read_model_header(files, vocabulary=False), directory)
     head = gguf_head_card(header)
     engines = (replace(each, mtp=head) if each.engine == LLAMA_ENGINE else each for each in card.engines)
-    return replace(card, engines=tuple(engines))
+    return with_head_for_mlx(replace(card, engines=tuple(engines)))
 
 
 def renew_parts(parts: PartStore) -> None:

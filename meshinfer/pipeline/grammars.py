@@ -6,7 +6,7 @@ process for two reasons:
 
 - Building the vocabulary holds the GIL for 0.5 to 2.5 s (50,000 and 150,000 tokens on two busy
   cores). In the runner's process, no step would run meanwhile, and the first stage would time out.
-- It computes the next token mask while the layers compute the next step.
+- It computes the token masks while the layers compute the next step, also those after each draft token.
 
 Only the engine thread calls the methods. A thread of this object reads the process's replies.
 """
@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
@@ -63,6 +63,10 @@ class Grammars(Protocol):
         """
         ...
 
+    def expect(self, key: Key, token_ids: Sequence[int]) -> None:
+        """Start computing the masks after these draft tokens."""
+        ...
+
     def advance(self, key: Key, token_id: int) -> None:
         """Advance the session's grammar by the token that was just sampled."""
         ...
@@ -94,10 +98,14 @@ class GrammarPrepared:
 class _Followed:
     key: Key
     number: int
+    index: int
+    """Index, within the response, of the next token."""
     is_prepared: bool = False
-    index: int = -1
-    """Index, within the response, of the token to which the mask `bits` applies."""
-    bits: bytes = b""
+    masks: dict[int, bytes] = field(default_factory=dict[int, bytes])
+    """By index. An empty one means that the grammar fails there."""
+    expected: list[int] = field(default_factory=list[int])
+    """The draft tokens from `index` on."""
+    revision: int = 0
     error: MeshinferError | None = None
 
 
@@ -134,7 +142,7 @@ class GrammarProcess:
         self.forget(key)
         with self._changed:
             self._last_number = number = self._last_number + 1
-            self._followed[number] = _Followed(key, number)
+            self._followed[number] = _Followed(key, number, len(record.emitted_ids))
             self._numbers[key] = number
         self.start()
         self._send(Follow(number, record.grammar, record.emitted_ids, record.stop_token_ids))
@@ -144,18 +152,35 @@ class GrammarProcess:
             followed = self._followed.get(self._numbers.get(key, 0))
             if followed is None:
                 raise Refused(f"the grammar of session {key[1]} is not here")
-            if not self._changed.wait_for(lambda: followed.error or followed.index >= index, SLOW_SECONDS):
+            if followed.index != index:
+                raise Refused(f"the grammar of session {key[1]} is at token {followed.index}, not at {index}")
+            if not self._changed.wait_for(lambda: followed.error or index in followed.masks, SLOW_SECONDS):
                 # Report a retryable error rather than BadInput, because a busy machine may be the cause.
                 followed.error = Refused(f"the grammar took more than {SLOW_SECONDS:.0f} s for one token")
             if followed.error is not None:
                 raise followed.error
-            if followed.index != index:
-                raise Refused(f"the grammar of session {key[1]} is at token {followed.index}, not at {index}")
-            return followed.bits
+            if not (bits := followed.masks[index]):
+                raise BadInput("the grammar cannot continue the response")
+            return bits
+
+    def expect(self, key: Key, token_ids: Sequence[int]) -> None:
+        if followed := self._followed.get(self._numbers.get(key, 0)):
+            followed.expected = list(token_ids)
+            self._send(
+                Advance(followed.number, followed.index, tuple(token_ids), is_draft=True, revision=followed.revision)
+            )
 
     def advance(self, key: Key, token_id: int) -> None:
-        if number := self._numbers.get(key):
-            self._send(Advance(number, token_id))
+        with self._changed:
+            if (followed := self._followed.get(self._numbers.get(key, 0))) is None:
+                return
+            followed.index += 1
+            if followed.expected[:1] == [token_id]:
+                del followed.expected[0]
+                followed.masks.pop(followed.index - 1, None)
+                return
+            followed.masks, followed.expected, followed.revision = {}, [], followed.revision + bool(followed.expected)
+        self._send(Advance(followed.number, followed.index - 1, (token_id,), revision=followed.revision))
 
     def forget(self, key: Key) -> None:
         with self._changed:
@@ -233,7 +258,7 @@ class GrammarProcess:
             if followed is None:
                 return
             if isinstance(answer, Allowed):
-                followed.index, followed.bits = answer.index, answer.bits
+                followed.masks |= {answer.index: answer.bits} if answer.revision == followed.revision else {}
             else:
                 followed.error = BadInput(getattr(answer, "what", ""))
             if not followed.is_prepared:

@@ -32,6 +32,7 @@ from meshinfer.wire.records import (
     RunnerRecord,
     Sampling,
     SessionFailed,
+    StageReports,
     Token,
     UseGrammar,
 )
@@ -64,6 +65,8 @@ class _Session:
     """Length of the session's prefix cache hit across all stages. None until its first compute step."""
     head_drafts: tuple[int, ...] = ()
     """The draft tokens that the MTP head proposed after the session's latest token."""
+    times: StageReports = ()
+    """Those of its latest decode step, which the next token reports."""
     failure: MeshinferError | None = None
     """An error from computing the prompt's log-probabilities.
 
@@ -125,6 +128,11 @@ class LastStage:
     def head_proposed(self, number: int, tokens: tuple[int, ...]) -> None:
         """Remember the MTP head's draft tokens for a session, so that the statistics can attribute them to the head."""
         self._sessions[number].head_drafts = tokens
+
+    def timed(self, control: StepControl, times: StageReports) -> None:
+        for number, _, _ in control.rows:
+            if session := self._sessions.get(number):
+                session.times = times
 
     def use_grammar(self, origin: str, record: UseGrammar) -> None:
         """Start preparing a session's grammar. The origin opens the session only after it receives `GrammarReady`."""
@@ -196,6 +204,11 @@ class LastStage:
                 rows[0].failure = error
         if not control.samples:
             return StepAnswer(kept=control.restore.reports if control.restore else control.kept)
+        for row, ids in zip(rows, token_ids, strict=True):  # while a GPU computes the logits
+            if len(ids) > 1 and self._grammars and row.start.has_grammar:
+                self._grammars.expect(row.key, ids[1:])
+            indices = range(row.index, row.index + len(ids) + control.wanted_drafts)
+            self._sampler.expect(row.start.sampling, indices, self._vocab_size)
         if control.has_draft_tokens:
             stride = len(logits) // len(rows)  # an engine may pad the rows
             own = (logits[at * stride : at * stride + len(ids)] for at, ids in enumerate(token_ids))
@@ -369,8 +382,9 @@ class LastStage:
             sample.top_logprobs,
             cached_tokens,
             drafts,
+            session.times,
         )
-        session.head_drafts = ()
+        session.head_drafts = session.times = ()
         session.index += 1
         self.tokens += 1
         was_sent = self._send(start.origin, token) or not needs_origin

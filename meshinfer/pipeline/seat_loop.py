@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 
 from meshinfer.base.errors import ProtocolError, Refused
@@ -39,7 +38,7 @@ from meshinfer.pipeline.grammars import GrammarPrepared, Grammars
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.scheduling.scheduler import Scheduler, max_step_tokens
-from meshinfer.pipeline.scheduling.turns import reply_with_layout, take_turn
+from meshinfer.pipeline.scheduling.turns import reply_with_layout, run_ahead, take_turn
 from meshinfer.pipeline.seat_steps import SeatStep, SeatSteps
 from meshinfer.pipeline.shared_prefill import PrefillWorker
 from meshinfer.pipeline.stage import PipelineStage
@@ -240,7 +239,7 @@ class SeatLoop:
         self._refresh()
 
     def _take_turn(self, scheduler: Scheduler) -> None:
-        collect = partial(self._steps.collect, may_run_ahead=self._is_alone)
+        collect = partial(self._steps.collect, partial(run_ahead, scheduler, self._stage) if self._is_alone else None)
         scheduler.patience_seconds = self._patience_seconds
         take_turn(scheduler, self._stage, self._run_step, collect, self._wait, self._now)
 
@@ -265,11 +264,9 @@ class SeatLoop:
     def _next_mail(self, timeout_seconds: float) -> Mail | None:
         mail = self._mailbox.take(0)
         if mail is None and timeout_seconds:
-            start = None if self._is_alone else self._steps.prepare_next()
+            if not self._is_alone:
+                self._stage.build_ahead()
             mail = self._mailbox.take(timeout_seconds)
-            if start and isinstance(mail, Arrived) and mail.channel in self._neighbours:
-                with suppress(ProtocolError):  # `_receive` finds the same fault, and blames the sender
-                    start(mail.frame)
         return mail
 
     def _handle(self, mail: Mail) -> None:
@@ -360,13 +357,14 @@ class SeatLoop:
             elif self._broken:
                 return
             elif channel.role == "activations":
-                self._receive_step(frame)
+                self._receive_step(frame, channel)
             else:
                 assert self._scheduler is not None
+                self._steps.arrived_at = self._now()
                 self._check_epoch(frame)
-                self._scheduler.answered(frame.step, decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind]))
-                if self._scheduler.is_ahead:
-                    self._take_turn(self._scheduler)
+                answer = decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind])
+                self._mailbox.read_directly(channel if answer.tokens else None)
+                self._scheduler.answered(frame.step, answer)
         except ProtocolError as error:
             channel.end(f"the peer sent an invalid frame: {error}")
             if channel.role != "origin":
@@ -406,7 +404,8 @@ class SeatLoop:
             if self._last_stage is not None:
                 self._last_stage.cancel(channel.peer, record.session_id)
 
-    def _receive_step(self, frame: Frame) -> None:
+    def _receive_step(self, frame: Frame, channel: Channel | None = None) -> None:
+        self._steps.arrived_at = self._now()
         self._check_epoch(frame)
         if not self._neighbours.is_complete:
             self._early.append(frame)
@@ -416,8 +415,9 @@ class SeatLoop:
             raise ProtocolError(f"step {frame.step}", expected=f"step {self._step + 1}")
         self._step = frame.step
         control = decode(StepControl, frame.control, MAX_CONTROL_BYTES[frame.kind])
+        self._mailbox.read_directly(channel if control.samples else None)
         tokens, carried = self._stage.accept(control, frame.tensors)
-        self._run(SeatStep(frame.step, control, tokens, carried, frame.control, frame.tensors[:1]))
+        self._run(SeatStep(frame.step, control, tokens, carried, frame.tensors[:1]))
 
     def _check_epoch(self, frame: Frame) -> None:
         if frame.epoch != self._load.epoch:
@@ -433,11 +433,11 @@ class SeatLoop:
         if self._is_alone:
             self._run(SeatStep(step, control, tokens))
         else:
-            encoded, tensors = encode(control), () if tokens is None else self._stage.to_tensors([tokens])
-            self._neighbours.send_step(
-                self._other_ranks, Frame(FrameKind.STEP, self._load.epoch, step, encoded, tensors)
-            )
-            self._run(SeatStep(step, control, tokens, (), encoded, tensors))
+            tensors = () if tokens is None else self._stage.to_tensors([tokens])
+            if self._other_ranks:
+                frame = Frame(FrameKind.STEP, self._load.epoch, step, encode(control), tensors)
+                self._neighbours.send_step(self._other_ranks, frame)
+            self._run(SeatStep(step, control, tokens, (), tensors))
 
     def _run(self, step: SeatStep) -> None:
         self._steps.run(step)

@@ -6,33 +6,35 @@ depends on may lie between two steps. A step is *submitted*, and *collected* whe
     host   │ wait for n, sample │ submit n+1 │ send token n, schedule, copy blocks, read messages │ wait for n+1, sample │
     GPU    ── step n ───┤                 ├── step n+1 ─────────────────────────────────────────────────────┤
 
-Step n+1 is one that has already been issued, such as another micro-batch's or the prompt's next chunk. Otherwise a seat
-with the whole model *runs ahead*: it submits the same sessions' next decode step, which the scheduler issues right after.
-A stage of a pipeline prepares that step while the others compute, and submits it first thing when its input arrives.
+Step n+1 is submitted *early*, as soon as the tokens of step n are known (`EarlyStep`). It is one that has already been
+issued, such as another micro-batch's or the prompt's next chunk. Otherwise a seat with the whole model *runs ahead*: it
+submits the same sessions' next decode step, which the scheduler issues right after.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from meshinfer.engine.interface import Array, SubmitAhead
-from meshinfer.pipeline.connections.channel import Channel, send_record
+from meshinfer.engine.interface import Array
+from meshinfer.pipeline.connections.channel import Channel, send_records
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.neighbours import Neighbours
 from meshinfer.pipeline.last_stage import LastStage, PrepareNext
 from meshinfer.pipeline.nan_watch import NanWatch
 from meshinfer.pipeline.scheduling.scheduler import Scheduler
-from meshinfer.pipeline.scheduling.turns import prepare_ahead
 from meshinfer.pipeline.speculation.mtp import with_draft_tokens
 from meshinfer.pipeline.stage import PipelineStage
-from meshinfer.wire.codec import decode, encode
-from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, Tensor
-from meshinfer.wire.records import RunnerRecord
+from meshinfer.wire.codec import encode
+from meshinfer.wire.frames import Frame, FrameKind, Tensor
+from meshinfer.wire.records import RunnerRecord, StageReport, StageReports
 from meshinfer.wire.runner_control import LoadSeat
-from meshinfer.wire.steps import DiskRestore, StepAnswer, StepControl
+from meshinfer.wire.steps import MAX_STAGES, DiskRestore, StepControl
+
+EarlyStep = Callable[[StepControl], Callable[[Array], None] | None]
+"""Prepares the step after this one. Returns a function that submits it, given this step's tokens; or None if it cannot."""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,11 +45,11 @@ class SeatStep:
     control: StepControl
     tokens: Array | None
     carried: Sequence[Array] = ()
-    encoded: bytes = b""
-    """The control part as it is sent on. Empty if the seat is the whole instance."""
     token_tensor: tuple[Tensor, ...] = ()
     results: tuple[StepControl, Any] | None = None
     """What `PipelineStage.step` has returned, once the step is submitted."""
+    arrived_at: float = 0.0
+    submitted_at: float = 0.0
 
 
 class SeatSteps:
@@ -81,70 +83,61 @@ class SeatSteps:
         """Set on the first seat."""
         self.submitted: SeatStep | None = None
         """The step that is not collected yet."""
-        self._held: list[tuple[Channel, RunnerRecord]] | None = None
-        """Tokens and other records for origins, held back so that the step's reply to the first stage is sent first."""
+        self.arrived_at = 0.0
+        """When the latest frame came from a neighbour. Without neighbours, when the latest step was finished."""
+        self._held: dict[Channel, list[RunnerRecord]] | None = None
+        """A step's tokens and other records for each origin, which are sent in one write."""
         self._timed: StepControl | None = None
         """The step that `progress` is timing."""
-        self._latest: SeatStep | None = None
-        """The latest step, if it was a plain decode step in a pipeline of asynchronous stages."""
 
     def run(self, step: SeatStep) -> None:
         """Submit a step. Unless a GPU computes it, also collect it."""
         earlier, control = self.submitted, step.control
-        self._collect(step if earlier and self._may_follow(earlier.control, control) else None)
+        step.arrived_at = self.arrived_at
+        is_early = earlier and self._may_follow(earlier.control, control)
+        self.collect(partial(self._issued, step) if is_early else None)
         self._submit(step)
         stage = self._stage
         is_queued = stage.is_asynchronous and (not control.parts or (stage.queues_chunks and not control.samples))
         if not (is_queued and control.rows and stage.computes(control)):
-            self._collect(None)
+            self.collect()
 
-    def collect(self, *, may_run_ahead: bool = False) -> None:
-        """Finish the submitted step, if there is one. After `may_run_ahead`, the scheduler must act before any message."""
-        self._collect(None, may_run_ahead=may_run_ahead)
-
-    def prepare_next(self) -> Callable[[Frame], None] | None:
-        """Prepare the expected decode step while other seats compute. The result is offered the very next frame.
-
-        It submits the step if that frame has its input. The frame must then be handled as usual, without any delay.
-        """
-        self._stage.build_ahead()
-        if (latest := self._latest) is None or self.submitted:
-            return None
-        if self.scheduler:
-            go_on = prepare_ahead(self.scheduler, self._stage, latest.control)
-            return go_on and partial(self._start_from_answer, latest, go_on)
-        rows = tuple((number, position + 1, 1) for number, position, _ in latest.control.rows)
-        expected = StepControl(cache=latest.control.cache, rows=rows, samples=True)
-        submit = self._stage.prepare_ahead(latest.control)
-        return submit and partial(self._start_from_step, latest, expected, encode(expected), submit)
-
-    def _start_from_answer(self, latest: SeatStep, go_on: Callable[[Array], None], frame: Frame) -> None:
-        if (frame.kind, frame.epoch, frame.step) != (FrameKind.ANSWER, self._load.epoch, latest.number):
+    def collect(self, early: EarlyStep | None = None) -> None:
+        """Finish the submitted step, if there is one. The `early` step is submitted as soon as these results are safe."""
+        if (step := self.submitted) is None:
             return
-        tokens, rows = decode(StepAnswer, frame.control, MAX_CONTROL_BYTES[frame.kind]).tokens, latest.control.rows
-        going_on = [each for each in tokens if not each.finish and each.token_id < self._stage.vocab_size]
-        if len(tokens) == len(rows) and [each.session for each in going_on] == [number for number, _, _ in rows]:
-            go_on([each.token_id for each in tokens])
+        stage, control = self._stage, step.control
+        self.submitted, stage.delays_record = None, False
+        if self._following:
+            self._send_on(step)
+        if early and not (self._last_stage and control.needs_logits) and (submit := early(control)):
+            submit([])  # the engine prepares it, and then waits for this step
+        if self._last_stage:
+            if not (control.needs_logits or self.submitted):
+                stage.wait()
+            self._answer(self._last_stage, step, early and partial(early, control))
+        if not self.submitted:
+            stage.record()
+            self._end_timing()
+        if control.restore and not control.restore.collects:
+            self._read_from_disk(control.restore)
+        if stage.writer:
+            stage.writer.after_step(control)
 
-    def _start_from_step(
-        self, latest: SeatStep, expected: StepControl, encoded: bytes, submit: SubmitAhead, frame: Frame
-    ) -> None:
-        header = frame.kind, frame.epoch, frame.step
-        if header == (FrameKind.STEP, self._load.epoch, latest.number + 1) and frame.control == encoded:
-            tokens, carried = self._stage.accept(expected, frame.tensors)
-            assert tokens is not None
-            submit([row[0] for row in tokens.tolist()], carried)
+    def _issued(self, step: SeatStep, _earlier: StepControl) -> Callable[[Array], None]:
+        """The `EarlyStep` for a step that has its tokens already."""
+        return lambda _tokens: self._submit(step)
 
     def send_record(self, channel: Channel, record: RunnerRecord) -> bool:
         """Send a record of the sampler to an origin. Returns False if the channel has ended."""
         if self._held is None:
-            return send_record(channel, record)
-        self._held.append((channel, record))
+            return send_records(channel, [record])
+        self._held.setdefault(channel, []).append(record)
         return channel.is_open
 
     def drop(self) -> None:
         """Forget the submitted step, because the pipeline is broken."""
-        self.submitted = self._timed = self._latest = None
+        self.submitted = self._timed = None
 
     def _may_follow(self, earlier: StepControl, later: StepControl) -> bool:
         """Whether `later` may be submitted before `earlier` is finished: both are plain, and of one kind and size."""
@@ -169,48 +162,16 @@ class SeatSteps:
             progress.begin_step(_tokens_of(control), control.context_tokens, control)
         else:
             progress.begin_step(0, control.context_tokens)
-        self._timed = control
+        self._timed, step.submitted_at = control, progress.clock()
         with self._neighbours.step():
             step.results = stage.step(control, step.tokens, step.carried)
         self.submitted, stage.delays_record = step, True
-        is_plain = control.samples and not (control.has_draft_tokens or control.parts or control.wanted_drafts)
-        self._latest = step if is_plain and stage.is_asynchronous and (stage.inputs or stage.outputs) else None
 
     def _end_timing(self) -> None:
         if control := self._timed:
             is_decode = control.samples and not control.has_draft_tokens and self._stage.computes(control)
             self._progress.end_step(decode=is_decode, reads_all_weights=control.samples)
             self._timed = None
-
-    def _collect(self, following: SeatStep | None, *, may_run_ahead: bool = False) -> None:
-        """Finish the submitted step. `following` is submitted as soon as this step's results are safe."""
-        if (step := self.submitted) is None:
-            return
-        stage, scheduler, control = self._stage, self.scheduler, step.control
-        self.submitted, stage.delays_record = None, False
-        prepare: PrepareNext | None = None
-        if following:
-            prepare = lambda: lambda _tokens: self._submit(following)  # noqa: E731
-        elif may_run_ahead and scheduler:
-            prepare = partial(prepare_ahead, scheduler, stage, control)
-        if self._following:
-            self._send_on(step)
-        elif self._last_stage:
-            if not control.needs_logits:
-                if following:  # the engine prepares it, and then waits for this step
-                    self._submit(following)
-                else:
-                    stage.wait()
-            self._answer(self._last_stage, step, prepare)
-        if following:
-            self._submit(following)
-        else:
-            stage.record()
-            self._end_timing()
-        if control.restore and not control.restore.collects:
-            self._read_from_disk(control.restore)
-        if stage.writer:
-            stage.writer.after_step(control)
 
     def _send_on(self, step: SeatStep) -> None:
         assert step.results
@@ -219,7 +180,7 @@ class SeatSteps:
         # Check for NaN only if the batch has no padding, because padded positions may legitimately be NaN.
         if self._watch and len({count for _, _, count in step.control.rows}) == 1:
             self._watch.check(activations, lambda: stage.to_tensors(step.carried))
-        encoded = step.encoded if forwarded is step.control else encode(forwarded)
+        encoded = encode(replace(forwarded, times=times) if (times := self._times(step)) else forwarded)
         frame = Frame(FrameKind.STEP, self._load.epoch, step.number, encoded, (*step.token_tensor, *activations))
         self._neighbours.send_step(self._following, frame)
         if self.scheduler:
@@ -233,22 +194,39 @@ class SeatSteps:
             if self._watch:
                 self._watch.check(stage.to_tensors([outputs]), lambda: stage.to_tensors(step.carried))
 
-        def finish() -> StepAnswer:
+        self._held = {}
+        try:
             ids = [] if step.tokens is None else step.tokens.tolist()
             answer = last_stage.finish_step(control, ids, outputs, prepare, check_logits)
-            self._progress.tokens = last_stage.tokens
-            return with_draft_tokens(answer, control, stage, last_stage)
-
-        if self.scheduler:
-            self.scheduler.answered(step.number, finish())
-            return
-        self._held = []
-        try:
-            self._neighbours.send_answer(Frame(FrameKind.ANSWER, self._load.epoch, step.number, encode(finish())))
+            self._progress.tokens, times = last_stage.tokens, self._times(step)
+            if self.scheduler:  # otherwise the reply to the first stage is more urgent
+                self._send_held()
+            answer = with_draft_tokens(answer, control, stage, last_stage)
+            if times:
+                drafting = times[-1].draft_seconds + answer.draft_seconds
+                own = replace(times[-1], sent_at=self._progress.clock(), draft_seconds=drafting)
+                last_stage.timed(control, (*times[:-1], own))
+            if self.scheduler:
+                self.arrived_at = self._progress.clock()
+                self.scheduler.answered(step.number, answer)
+            else:
+                self._neighbours.send_answer(Frame(FrameKind.ANSWER, self._load.epoch, step.number, encode(answer)))
         finally:
-            held, self._held = self._held, None
-            for channel, record in held:
-                send_record(channel, record)
+            self._send_held()
+
+    def _send_held(self) -> None:
+        held, self._held = self._held or {}, None
+        for channel, records in held.items():
+            send_records(channel, records)
+
+    def _times(self, step: SeatStep) -> StageReports:
+        """The times of all stages up to this one, whose results are ready. Empty unless it is a decode step."""
+        seconds, now = self._stage.take_device_seconds(), self._progress.clock()
+        if not step.control.samples or step.control.parts:
+            return ()
+        drafting = self.scheduler.drafts.seconds if self.scheduler else 0.0
+        own = StageReport(step.arrived_at, now, now - step.submitted_at if seconds is None else seconds, drafting)
+        return *step.control.times[: MAX_STAGES - 1], own
 
     def _read_from_disk(self, restore: DiskRestore) -> None:
         """Restore a session's KV cache from disk. Each block counts as progress, so that this is not taken for a hang."""

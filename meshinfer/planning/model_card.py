@@ -24,6 +24,8 @@ Count = Annotated[int, between(0, 2**53)]
 MAX_MTP_SPANS = 1024
 TYPICAL_IMAGE_SIZE = 1280, 800
 """Width and height of a typical screenshot, used to estimate a vision encoder's time and token count."""
+RECORDED_TOKENS = 32
+"""The most tokens in a speculative step, and on a recurrent model in all that await their rollback."""
 MTP_SESSIONS = 4
 """How many sessions an MTP head drafts for at once. With more, a GPU's step has no spare arithmetic for draft tokens."""
 MTP_SHARED_WINDOW_TOKENS = 512
@@ -174,7 +176,7 @@ class EngineCard:
     empty if no stage needs such caches.
     """
     mtp: MtpCard | None = None
-    """The MTP head of a GGUF file, which only llama.cpp runs. MLX's is `ModelCard.mtp`."""
+    """The MTP head of a GGUF file, as this engine holds it. MLX's is `ModelCard.mtp`."""
 
 
 @dataclass(frozen=True, slots=True)

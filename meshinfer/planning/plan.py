@@ -102,6 +102,12 @@ class Plan:
         assert self.prediction is not None
         return self.prediction.objective_seconds
 
+    @property
+    def drafted_seconds(self) -> float:
+        """The same with the MTP head's drafts. Plans that may differ in their head are compared by this."""
+        assert self.prediction is not None
+        return self.prediction.objective_seconds - self.prediction.drafted_saving_seconds
+
 
 @dataclass(frozen=True, slots=True)
 class Refusal:

@@ -10,12 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import Annotated
 
-from meshinfer.base.bounds import sized
+from meshinfer.base.bounds import finite, sized
 from meshinfer.base.ids import NodeId
 from meshinfer.base.wire_ids import WireNodeId
 from meshinfer.planning.companions.vision import images_per_objective
 from meshinfer.planning.costs import cost
 from meshinfer.planning.costs.cost import ModelWork, Rate, Seconds, SpeedSummary, StageSpeed, Tokens
+from meshinfer.planning.costs.drafts import drafted_seconds
 from meshinfer.planning.costs.measured import LinkRates, NodeRates
 from meshinfer.planning.workload import Objective, Workload
 from meshinfer.topology.speed import NodeSpeed
@@ -75,6 +76,10 @@ class Prediction(SpeedSummary):
     """The hops from each stage to the next, then from the last to the first. Empty for one stage."""
     image_seconds: Seconds = 0.0
     """Time of the vision encoder for a typical image. 0: the placement has none."""
+    draft_gain: Annotated[float, finite(0)] = 1.0
+    """How many times as fast one session decodes with the placement's MTP head. The other times are without it."""
+    drafted_saving_seconds: Seconds = 0.0
+    """By how much that shortens `objective_seconds`."""
 
     @property
     def tokens_per_second_alone(self) -> float:
@@ -133,14 +138,19 @@ class HopAt:
 
 
 def predict(
-    stages: Sequence[StageAt], hops: Sequence[HopAt], workload: Workload, chunk_tokens: int, image_seconds: float = 0.0
+    stages: Sequence[StageAt],
+    hops: Sequence[HopAt],
+    workload: Workload,
+    chunk_tokens: int,
+    image_seconds: float = 0.0,
+    *,
+    has_head: bool = False,
 ) -> Prediction:
     """Predict the times of `stages` in pipeline order. `hops` connect each to the next, and the last to the first."""
     prompt, output = workload.typical
+    pipeline = stages[0].work, [each.speed for each in stages], [hop.rates.speed for hop in hops]
     times = cost.predict(
-        stages[0].work,
-        [each.speed for each in stages],
-        [hop.rates.speed for hop in hops],
+        *pipeline,
         prompt_tokens=prompt,
         output_tokens=output,
         concurrency=workload.concurrency,
@@ -149,7 +159,12 @@ def predict(
     )
     chunk_hops = [*times.chunk_hop_seconds, 0.0] if hops else []
     text_seconds = times.all_requests_seconds if workload.objective == "throughput" else times.request_seconds
+    drafted = times.tpot_seconds
+    if has_head:
+        drafted = min(drafted, drafted_seconds(*pipeline, workload.cached_tokens + prompt + output / 2))
     return Prediction(
+        draft_gain=times.tpot_seconds / drafted if drafted else 1.0,
+        drafted_saving_seconds=(output - 1) * (times.tpot_seconds - drafted) * (workload.objective != "throughput"),
         objective=workload.objective,
         objective_seconds=text_seconds + images_per_objective(workload) * image_seconds,
         image_seconds=image_seconds,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import queue
 import socket
+import sys
 import threading
 import time
 import traceback
@@ -55,6 +56,8 @@ log = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 1.5
 """Time that a stopping runner has to write its last KV blocks. It must exit within the agent's `STOP_GRACE_SECONDS`."""
+_SWITCH_SECONDS = 0.0002
+"""How long the thread that writes KV blocks may hold the GIL while a step waits for it. Python's default is 5 ms."""
 
 
 def be_seat(connection: socket.socket) -> NoReturn:
@@ -63,6 +66,7 @@ def be_seat(connection: socket.socket) -> NoReturn:
     A pre-started spare process first receives `PrepareEngine`, so that it imports its engine early. Only the engines
     that these messages request are imported.
     """
+    sys.setswitchinterval(_SWITCH_SECONDS)
     progress, mailbox = RunnerCounters(), Mailbox()
     agent = AgentConnection(connection, progress)
     first: queue.Queue[PrepareEngine | LoadSeat] = queue.Queue()

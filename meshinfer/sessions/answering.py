@@ -444,9 +444,8 @@ class Answering:
         nodes, logprobs = instance.placement.node_ids if instance else (), (token.logprob, token.top_logprobs)
         is_from_disk = instance is not None and instance.placement.stands_in_for is not None
         ran_on = instance and RanOn(instance.instance_id, instance.epoch, instance.placement)
-        event = Generated(
-            token.index, token.token_id, *logprobs, cached, nodes, token.drafts, helpers, is_from_disk, ran_on=ran_on
-        )
+        facts = cached, nodes, token.drafts, helpers, is_from_disk
+        event = Generated(token.index, token.token_id, *logprobs, *facts, times=token.times, ran_on=ran_on)
         if self.request.scores_prompt and token.index == 0:
             first = Generated(-len(self.request.prompt_ids), self.request.prompt_ids[0])
             event = replace(event, prompt_scores=(first, *self.attempts.log.scores))

@@ -49,7 +49,7 @@ class EngineProfile:
     always_tied: frozenset[str] = frozenset()
     """Model types that load no separate LM head, so that a last stage also holds the embedding in RAM."""
     rolling_back: frozenset[str] = frozenset()
-    """Model types that can keep a recurrent state for each draft token (`Placement.rollback_tokens`)."""
+    """Model types whose recurrent states drop rejected draft tokens on a GPU without computing the layers again."""
     repacked_kinds: frozenset[str] = frozenset()
     """Formats whose matrices are rearranged for the CPU. A tied LM head is then a second copy of the embedding."""
     attends_in_f16: frozenset[tuple[str, KvFormat]] = frozenset()
@@ -68,6 +68,7 @@ _LLAMA = EngineProfile(
     always_tied=frozenset({"bitnet", "cohere2", "command-r", "gemma", "gemma2", "openelm", "plm", "zonos3"}),
     rolling_back=frozenset(
         {"glm5-next", "lfm2", "lfm2moe", "nemotron_h", "nemotron_h_moe", "qwen35", "qwen35moe", "qwen4exp"}
+        | {"falcon-h1", "granitehybrid", "jamba", "kimi-linear", "kimi-k3", "bailingmoe3", "qwen3next"}
     ),
     repacked_kinds=frozenset({"q2_k", "q4_0", "q4_k", "iq4_nl", "mxfp4_gguf"}),
     # ROCm is built from the source of CUDA. Metal reserves the copy even if it needs no conversion.

@@ -104,10 +104,6 @@ def _id_content(offload: Offload) -> tuple[object, ...]:
     return astuple(offload)[: None if offload.expert_cache_bytes else -1 if offload.expert_slots else -2]
 
 
-_ROLLBACK_TOKENS = 3
-"""Draft tokens that llama.cpp can roll back. Each costs one more recurrent state, of up to 150 MB, per slot."""
-_USUAL_SNAPSHOTS = 3
-"""The number of state snapshots that one conversation needs. Equals `planning.capacity.snapshots.USUAL_SNAPSHOTS`."""
 NO_OFFLOAD: Final = Offload()
 EXPERT_READ_BUFFERS: Final = 32
 """Number of scratch buffers, each for one expert, in a seat that reads experts from disk. All layers share them.
@@ -264,8 +260,6 @@ class Placement:
     They take only spare memory, so planning and failover ignore them (`planning.capacity.extra_slots`). Not part of the
     placement's id.
     """
-    rollback_states: bool = field(default=False, compare=False)
-    """Whether the GPUs have memory for the recurrent states that undo rejected draft tokens. Not part of the id."""
     wanted: Reservation | None = field(default=None, compare=False)
     """The context, concurrency and formats that were requested, before any reduction to fit. Not part of the id."""
 
@@ -279,15 +273,6 @@ class Placement:
     def has_drafts(self) -> bool:
         """Whether the placement has a draft model or an MTP head."""
         return bool(self.draft or self.mtp or self.auto_draft)
-
-    @property
-    def rollback_tokens(self) -> int:
-        """How many rejected draft tokens llama.cpp can undo in a recurrent model, on seats that compute only on GPUs.
-
-        Each such token needs a copy of the recurrent states. So this is 0 unless memory suffices for more than
-        `_USUAL_SNAPSHOTS` state snapshots.
-        """
-        return _ROLLBACK_TOKENS if self.rollback_states and self.snapshots > _USUAL_SNAPSHOTS else 0
 
     @property
     def slots(self) -> int:
@@ -321,7 +306,6 @@ class Placement:
         fields.pop("auto_draft", None)
         fields.pop("stands_in_for", None)
         fields.pop("shrinks_chunks", None)
-        fields.pop("rollback_states", None)
         fields.pop("wanted", None)
         defaults = {"engine": DEFAULT_ENGINE, "kv_cache": "", "forced_engine": "", "allows_disk_experts": False}
         defaults |= {"vision": False, "embedder": False, "copy_depth": 0, "needed_tokens": 0, "chunk_tokens": 0}

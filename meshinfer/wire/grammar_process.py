@@ -1,6 +1,6 @@
 """Messages on the pipe between a runner and its grammar process, which computes token masks.
 
-    runner → process     Follow, then Advance with each token, then Forget
+    runner → process     Follow, then Advance with each token, also a draft token, then Forget
     process → runner     Allowed, before the first token and after each one, or Unfit
 
 Sessions have numbers here, because two origins may use the same session id.
@@ -14,6 +14,7 @@ from typing import Annotated
 from meshinfer.base.bounds import between, sized
 from meshinfer.wire.codec import Registry
 from meshinfer.wire.records import MAX_GRAMMAR_CHARS, Position, TokenId
+from meshinfer.wire.steps import MAX_DRAFTS
 
 GrammarNumber = Annotated[int, between(1, 2**53)]
 
@@ -30,10 +31,17 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Advance:
-    """Advance a session's grammar by the token that was sampled."""
+    """Set the tokens of a session's completion from `index` on. Draft tokens that were there are rolled back.
+
+    Each token gets its mask. A draft token that the grammar forbids gets none, and neither do those after it.
+    """
 
     number: GrammarNumber
-    token_id: TokenId
+    index: Position
+    token_ids: Annotated[tuple[TokenId, ...], sized(1, MAX_DRAFTS)]
+    is_draft: bool = False
+    revision: Position = 0
+    """Counts the session's rollbacks, so that the masks of rejected draft tokens are recognised."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +58,7 @@ class Allowed:
     """The index in the completion of the token to which this mask applies."""
     bits: Annotated[bytes, sized(0, 2**22)]
     """The mask as a bitmap: bit n is set if the grammar allows token id n."""
+    revision: Position = 0
 
 
 @dataclass(frozen=True, slots=True)

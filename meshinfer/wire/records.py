@@ -32,7 +32,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, Literal, get_args
 
-from meshinfer.base.bounds import at_least, between, sized
+from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireInstanceId, WireSessionId
 from meshinfer.topology.card import Epoch
 from meshinfer.topology.placement import LayerIndex
@@ -295,6 +295,20 @@ class DraftCounts:
 
 
 @dataclass(frozen=True, slots=True)
+class StageReport:
+    """One stage's part of a decode step. The two points in time are on that stage's own clock."""
+
+    arrived_at: Annotated[float, finite(0)]
+    """When the step arrived. On the first stage, when the previous step's reply did."""
+    sent_at: Annotated[float, finite(0)]
+    device_seconds: Annotated[float, finite(0)]
+    draft_seconds: Annotated[float, finite(0)] = 0.0
+
+
+StageReports = Annotated[tuple[StageReport, ...], sized(0, 256)]
+
+
+@dataclass(frozen=True, slots=True)
 class Token:
     """Last stage → origin: one sampled token."""
 
@@ -310,6 +324,8 @@ class Token:
     """The number of prompt tokens that every stage had cached. Set only on the first token."""
     drafts: DraftCounts | None = None
     """The proposed and accepted draft tokens to add to the session's totals. None outside speculative steps."""
+    times: StageReports = ()
+    """Those of the session's previous decode step. Set only on a step's first token."""
 
 
 @dataclass(frozen=True, slots=True)

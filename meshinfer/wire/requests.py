@@ -13,7 +13,7 @@ from meshinfer.planning.workload import Workload
 from meshinfer.topology.placement import Placement
 from meshinfer.wire.images import Image, PromptImage
 from meshinfer.wire.interruptions import Interruption
-from meshinfer.wire.records import DraftCounts, PromptOutline, Sampling
+from meshinfer.wire.records import DraftCounts, PromptOutline, Sampling, StageReports
 
 FinishReason = Literal["stop", "length"]
 
@@ -134,6 +134,8 @@ class Generated:
     """Whether this token was computed with experts read from disk, because a node is absent."""
     prompt_scores: tuple[Generated, ...] = field(default=(), repr=False)
     """The scored prompt tokens, sent with the first new token if requested. The first entry has no log-probability."""
+    times: StageReports = field(default=(), compare=False, repr=False)
+    """See `Token.times`."""
     ran_on: RanOn | None = field(default=None, compare=False, repr=False)
 
 

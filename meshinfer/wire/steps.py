@@ -27,7 +27,7 @@ from typing import Annotated, Literal
 from meshinfer.base.bounds import at_least, between, finite, sized
 from meshinfer.base.wire_ids import WireSessionId
 from meshinfer.wire.images import PromptImages
-from meshinfer.wire.records import MAX_SCORED_TOKENS, CacheSalt, Position, Sampling, TokenId
+from meshinfer.wire.records import MAX_SCORED_TOKENS, CacheSalt, Position, Sampling, StageReports, TokenId
 
 CacheNumber = Annotated[int, between(0, 2**53)]
 SessionNumber = Annotated[int, between(1, 2**53)]
@@ -192,6 +192,10 @@ class StepControl:
     """Whether the last stage passes this step's hidden states to the MTP head. The step then has no padding."""
     wanted_drafts: Annotated[int, between(0, MAX_DRAFTS)] = 0
     """Number of draft tokens that the MTP head should propose for each session's next step."""
+    copied_id: TokenId | None = None
+    """The token that prompt lookup expects after the draft. If all come true, it drafts on, and the head need not."""
+    times: StageReports = ()
+    """In a decode step, those of the earlier stages. Every stage appends its own."""
     looks_on_disk: bool = False
     """Whether a prefix cache lookup also checks the disk and reports `Kept.stored`."""
     restore: DiskRestore | None = None
@@ -217,6 +221,10 @@ class StepControl:
     @property
     def has_draft_tokens(self) -> bool:
         return self.samples and self.rows[0][2] > 1
+
+    def goes_on_copying(self, answer: StepAnswer) -> bool:
+        """Whether the step has ended with `copied_id`, after all its draft tokens."""
+        return [each.token_id for each in answer.tokens[self.rows[0][2] - 1 :]] == [self.copied_id]
 
     @property
     def context_tokens(self) -> int:

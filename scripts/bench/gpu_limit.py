@@ -20,7 +20,7 @@ from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.loading.cuts import layer_count
 from meshinfer.engine.llama.loading.describe import check_runs
 from meshinfer.engine.llama.machine.devices import find_devices
-from meshinfer.engine.llama.range_context import TokenBatch
+from meshinfer.engine.llama.token_batch import TokenBatch
 from meshinfer.models.store import ModelStore
 from meshinfer.topology.devices import CPU_DEVICE
 from meshinfer.topology.placement import DeviceLayers, Offload

@@ -120,7 +120,8 @@ def string_follower(model: TextModel, max_length: int) -> Callable[[str, str], b
         near, far = (MessageSocket(end, MAX_RECORD_BYTES) for end in socket.socketpair())
         with closing(near), closing(far):
             follower, start = GrammarFollower(vocabulary, far), tuple(model.encode_answer(f'"{emitted}'))
-            for order in (Follow(1, grammar, start, ()), *(Advance(1, each) for each in model.encode_answer(text))):
+            tokens = enumerate(model.encode_answer(text), len(start))
+            for order in (Follow(1, grammar, start, ()), *(Advance(1, at, (each,)) for at, each in tokens)):
                 follower.obey(order)
                 if not isinstance(GRAMMAR_ANSWERS.decode(near.recv_bytes(), MAX_RECORD_BYTES), Allowed):
                     return False

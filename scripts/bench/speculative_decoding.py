@@ -25,6 +25,8 @@ from typing import Any, cast
 
 from tokenizers import Tokenizer
 
+from meshinfer.base.sequences import shared_length
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy, Proposal
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import GrammarReady, Sampling, UseGrammar
 from meshinfer.wire.runner_control import StepsInFlight
@@ -62,12 +64,12 @@ def texts() -> dict[str, tuple[str, str]]:
 
 def tokens_per_step(prompt: Sequence[int], output: Sequence[int]) -> float:
     """The mean number of tokens that a step of prompt lookup yields for this output."""
-    lookup, steps, position = PromptLookup(prompt), 0, 0
+    policy, lookup, steps, position = DraftPolicy(), PromptLookup(prompt), 0, 0
     while position < len(output):
-        draft = lookup.guess()
-        pairs = enumerate(zip(draft, output[position:], strict=False))
-        accepted = next((index for index, (one, other) in pairs if one != other), len(draft))
-        lookup.extend(output[position : position + accepted + 1])
+        draft = policy.choose(lookup, Proposal(), is_shared=False)
+        accepted = shared_length(list(draft.tokens), list(output[position:]))
+        policy.learn(draft, sampled := output[position : position + accepted + 1])
+        lookup.extend(sampled)
         position += accepted + 1
         steps += 1
     return len(output) / steps

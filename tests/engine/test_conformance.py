@@ -29,13 +29,12 @@ from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.draft_length import DraftLength
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy
 from meshinfer.pipeline.speculation.mtp import with_draft_tokens
-from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.pipeline.speculation.speculative import Drafting
-from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
-from meshinfer.topology.placement import DIRECT, Placement, Seat
+from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
@@ -45,7 +44,7 @@ from tests.engine.block_kit import export_chain, import_chain, of_layers
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy, write_gguf_model, write_predicting_gguf
 from tests.engine.mlx.mtp_kit import write_checkpoint
 from tests.engine.mlx.tiny_models import write_model
-from tests.pipeline.draft_kit import fix_draft_length
+from tests.pipeline.draft_kit import fix_draft_length, look_up
 from tests.pipeline.pipeline_kit import GREEDY, LAYERS, VOCABULARY, plain_greedy, write_tiny_llama
 from tests.pipeline.resume_kit import INSTANCE, Origin, wanted
 
@@ -160,9 +159,12 @@ class Pipeline:
         mtp: bool = False,
         chunk: int = 8,
         padding: int | None = None,
+        gpu: str = "",
     ) -> None:
         edges = enumerate(itertools.pairwise([0, *cuts, model.layers]))
         seats = tuple(Seat(NodeId(f"node{index}"), start, end) for index, (start, end) in edges)
+        if gpu:
+            seats = tuple(replace(s, engine="llama", offload=Offload((DeviceLayers(gpu, s.layers),))) for s in seats)
         placement = Placement(
             ModelId("tiny"), "digest", model.layers, "pipeline", DIRECT, context, 4, seats, snapshots=snapshots, mtp=mtp
         )
@@ -251,7 +253,7 @@ class Pipeline:
             tensors = (*ids, *before.to_tensors(outputs))
             assert sum(len(tensor.data) for tensor in tensors) <= stage.max_payload_bytes
             control, outputs = stage.step(control, *stage.accept(control, tensors))
-        prepare = partial(self._first.prepare_ahead, control) if len(self.stages) == 1 else None
+        prepare = partial(self._first.run_ahead, control) if len(self.stages) == 1 else None
         answer = self._last.finish_step(control, [] if tokens is None else tokens.tolist(), outputs, prepare)
         self._first.answered(step, with_draft_tokens(answer, control, self.stages[-1], self._last))
         for stage in self.stages:
@@ -332,7 +334,7 @@ def test_a_recurrent_state_is_rolled_back_also_at_a_failover(name: str, tmp_path
     subject = WITH_STATE[name]
     model = Model(subject, subject.write_model(tmp_path / "model"))
     text = [*PROMPT, *model.greedy(PROMPT, 12)]
-    monkeypatch.setattr(PromptLookup, "guess", lambda self: [text[len(self.tokens)], 0, 0])
+    look_up(monkeypatch, lambda self: [text[len(self.tokens)], 0, 0])
     pipeline = Pipeline(model)
     pipeline.run(wanted(1, PROMPT, 12, GREEDY), until=lambda: sum(s.has_draft_tokens for s in pipeline.steps) == 3)
     assert pipeline.fail_over(1) == [text[len(PROMPT) :]]
@@ -518,15 +520,15 @@ def test_drafting_goes_on_after_a_draft_that_was_cut_short(model: Model, monkeyp
     draft, prompt = Pipeline(model, (), drafts=True).stages[0].draft, PROMPT[:8]
     assert draft is not None
     drafting, record, expected = (
-        Drafting(draft, is_alone=True, times=StepTimes()),
+        Drafting(draft, is_alone=True, policy=DraftPolicy()),
         wanted(1, prompt, 20, GREEDY),
         model.greedy(prompt, 6),
     )
-    assert drafting.guess(1, record, prompt) == expected[:4]
+    assert drafting.guess(1, record, prompt).tokens == expected[:4]
     control = StepControl(cache=1, rows=((1, len(prompt) - 1, 2),), samples=True)  # room for only one draft token
     answer = StepAnswer(tuple(SampledToken(1, token) for token in expected[:2]))
     drafting.verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
-    assert drafting.guess(1, record, [*prompt, *expected[:2]]) == expected[2:]
+    assert drafting.guess(1, record, [*prompt, *expected[:2]]).tokens == expected[2:]
 
 
 @pytest.mark.parametrize("method", ["uncached", "prefill", "propose"])
@@ -541,9 +543,9 @@ def test_a_draft_model_that_fails_pauses(
     fix_draft_length(monkeypatch, 4)
     monkeypatch.setattr(draft, method, fail)
     for _ in range(2):
-        drafting = Drafting(draft, is_alone=False, times=StepTimes())
+        drafting = Drafting(draft, is_alone=False, policy=DraftPolicy())
         drafting.read(1, prompt)
-        assert not drafting.guess(1, wanted(1, prompt, 20, GREEDY), prompt)
+        assert not drafting.guess(1, wanted(1, prompt, 20, GREEDY), prompt).tokens
         assert drafting.is_pausing
     assert caplog.text.count("drafting failed") == 1
 
@@ -556,5 +558,5 @@ def test_catching_up_after_a_pause_does_not_count_as_drafting(monkeypatch: pytes
     monkeypatch.setattr("meshinfer.pipeline.speculation.speculative.time", clock)
     fix_draft_length(monkeypatch, 1)
     monkeypatch.setattr(DraftLength, "drafted", lambda *args: seconds.append(args[-1]))
-    assert Drafting(draft, is_alone=False, times=StepTimes()).guess(1, wanted(1, prompt, 20, GREEDY), prompt)
+    assert Drafting(draft, is_alone=False, policy=DraftPolicy()).guess(1, wanted(1, prompt, 20, GREEDY), prompt).tokens
     assert seconds == [1]

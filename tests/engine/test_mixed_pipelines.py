@@ -19,7 +19,8 @@ from meshinfer.engine.gguf_model import derive_files
 from meshinfer.engine.interface import find_engine
 from meshinfer.engine.llama.loading.cuts import legal_cuts
 from meshinfer.models.formats.gguf import read_header
-from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.pipeline.last_stage import LastStage
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.system.files import alias
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.kv_format import KvFormat
@@ -28,7 +29,7 @@ from meshinfer.wire.runner_control import Heartbeat, StepsInFlight
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, llama_greedy
 from tests.engine.mlx.gguf.stored_kit import HYBRIDS, VARIANTS, tiny_stored
 from tests.engine.test_conformance import PROMPT, PROMPTS, Model, Pipeline, Subject, sessions
-from tests.pipeline.draft_kit import fix_draft_length
+from tests.pipeline.draft_kit import fix_draft_length, look_up
 from tests.pipeline.pipeline_kit import GREEDY, PipelineUnderTest, session
 from tests.pipeline.resume_kit import wanted
 
@@ -69,8 +70,7 @@ def draft_partly_right(monkeypatch: pytest.MonkeyPatch, texts: Sequence[Sequence
         right = random.Random(len(known)).randrange(5)
         return [(token + (index >= right)) % LLAMA_VOCABULARY for index, token in enumerate(following)]
 
-    monkeypatch.setattr(PromptLookup, "guess", guess)
-    monkeypatch.setattr(LookupBudget, "most_tokens", 4)
+    look_up(monkeypatch, guess)
 
 
 @pytest.mark.parametrize("name", [name if name == "gemma2" else pytest.param(name, marks=slow) for name in VARIANTS])
@@ -80,6 +80,19 @@ def test_both_engines_tell_the_scheduler_the_same(name: str, tmp_path: Path) -> 
         for fact in ("vocab_size", "can_batch", "can_speculate", "is_truncatable", "needs_snapshots"):
             assert getattr(first, fact) == getattr(last, fact), fact
         assert [each.shape(2, 3) for each in first.outputs] == [each.shape(2, 3) for each in last.inputs]
+
+
+def test_mlx_drafts_with_a_gguf_head_as_llama_cpp_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    fix_draft_length(monkeypatch, 3)
+    monkeypatch.setattr(PromptLookup, "guess", lambda _: [])
+    drafts: list[list[tuple[int, ...]]] = []
+    monkeypatch.setattr(LastStage, "head_proposed", lambda _, __, tokens: drafts[-1].append(tokens))
+    for last in (LLAMA, MLX):
+        drafts.append([])
+        mixed = Mixed("qwen35moe+mtp", tmp_path / last, (LLAMA, last))
+        assert mixed.pipeline(mtp=True).run(wanted(1, PROMPT, 10, GREEDY)) == [mixed.model.greedy(PROMPT, 10)]
+    assert len(drafts[0]) > 5
+    assert drafts[0] == drafts[1]
 
 
 @cases(("llama", (LLAMA, MLX)))

@@ -26,13 +26,17 @@ class _Channel:
 
     def start(self, *_given: Any) -> None: ...
 
+    def lend(self, *, wanted: bool) -> bool:
+        return False
+
     def end(self, _reason: str) -> None: ...
 
     def finish(self, _reason: str) -> None: ...
 
-    def send(self, frame: Frame) -> bool:
+    def send(self, *frames: Frame) -> bool:
         assert self._deliver is not None
-        self._deliver(frame)
+        for frame in frames:
+            self._deliver(frame)
         return True
 
 
@@ -47,8 +51,8 @@ class _LateMailbox(Mailbox):
 class SeatLoops:
     """The seats of an instance, and an origin. Sending a step runs the next stage. A subclass loads the stages."""
 
-    prepares = False
-    """Whether each seat of a pipeline is idle before its next frame, and so prepares a step."""
+    waits = False
+    """Whether the first seat is idle before each reply."""
 
     def __init__(self, load: LoadSeat, grammars: Any = None) -> None:
         self._load, self._grammars = load, grammars
@@ -114,7 +118,7 @@ class SeatLoops:
 
     def _link(self) -> None:
         last = len(self.steppers) - 1
-        self._mailboxes = [_LateMailbox() if self.prepares else Mailbox() for _ in self.steppers]
+        self._mailboxes = [_LateMailbox() if self.waits else Mailbox() for _ in self.steppers]
         self._origins: list[Any] = [_Channel("origin", -1, self._hear) for _ in self.steppers]
         self._loops: list[SeatLoop] = []
         channels = [[origin] for origin in self._origins]
@@ -141,8 +145,6 @@ class SeatLoops:
                 self._mailboxes[0].put(Arrived(channel, frame))
             else:
                 with self._at(seat):
-                    if self.prepares and (start := self._loops[seat]._steps.prepare_next()):
-                        start(frame)
                     self._loops[seat]._handle(Arrived(channel, frame))
                     self._loops[seat]._steps.collect()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import queue
+import random
 import sys
 import time
 from collections.abc import Iterator
@@ -111,6 +112,22 @@ def last(text: Path) -> Iterator[Last]:
     last = Last(text)
     yield last
     last.grammars.stop()
+
+
+def test_draft_tokens_are_verified_and_rolled_back_inside_a_grammar(last: Last):
+    last.run(plain := last.open("y", GRAMMAR))
+    expected, start, chance = last.ids(plain), last.open("z", GRAMMAR), random.Random(0)
+    started, steps = (start,), 0
+    while (done := len(last.ids(start))) < len(expected):
+        right = expected[done : min(done + chance.randrange(6), len(expected) - 1)]
+        ids = [1, *right, *chance.choices([*expected, *range(last.size)], k=chance.randrange(3))]
+        control = StepControl(cache=1, rows=((start.number, 0, len(ids)),), samples=True, started=started)
+        rows = [4 * mx.random.normal((last.size,), key=mx.random.key(done + at)) for at in range(len(ids))]
+        last.stage.finish_step(control, [ids], mx.stack(rows))
+        started, steps = (), steps + 1
+        assert len(last.ids(start)) > done, last.heard[start.session_id][-1]
+    assert last.ids(start) == expected
+    assert steps < len(expected) / 2
 
 
 def test_a_preempted_session_keeps_its_grammar(last: Last):

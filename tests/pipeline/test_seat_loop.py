@@ -39,7 +39,7 @@ from tests.pipeline.resume_kit import FragilePipeline, sharp_model, wanted
 class OriginChannel:
     """A channel to an origin that records what is sent."""
 
-    role, seat, dialled = "origin", -1, False
+    role, seat, dialled, is_open = "origin", -1, False, True
 
     def __init__(self, peer: str = "origin") -> None:
         self.peer = peer
@@ -53,8 +53,8 @@ class OriginChannel:
 
     def finish(self, _reason: str) -> None: ...
 
-    def send(self, frame: Frame) -> bool:
-        self.records.append(RUNNER_RECORDS.decode(frame.control, 1 << 20))
+    def send(self, *frames: Frame) -> bool:
+        self.records += [RUNNER_RECORDS.decode(frame.control, 1 << 20) for frame in frames]
         return True
 
 

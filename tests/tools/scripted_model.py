@@ -25,6 +25,7 @@ from meshinfer.extras.simulator.cards import model_card
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.extras.simulator.engine import FakeSpeed, Step
 from meshinfer.models.catalogue import SMOLLM2_ID
+from meshinfer.wire.records import Sampling
 from meshinfer.wire.requests import GenerateRequest
 from tests.tools.real_templates import real_template
 from tests.tools.small_model import small_model_store
@@ -112,6 +113,8 @@ class ScriptedModel:
 
         async with cluster.running(2):
             yield Scripted(cluster.nodes[0].services, self._text_directory)
+
+    def expect(self, sampling: Sampling, indices: range, vocab_size: int) -> None: ...
 
     def sample(self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, go_on: Any = None) -> list[Sample]:
         """Implements `engine.interface.Sampler`."""

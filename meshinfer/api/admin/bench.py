@@ -17,6 +17,7 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from meshinfer.api.admin.step_timeline import timeline_of
 from meshinfer.api.dialect import (
     AnswerEnd,
     Choice,
@@ -146,4 +147,5 @@ def _result(usage: Usage, reason: AnswerEnd, timing: Timing) -> dict[str, Any]:
         "node_ids": list(timing.node_ids),
         **({"helper_ids": list(timing.helper_ids)} if timing.helper_ids else {}),
         **({"draft_tokens": asdict(timing.drafts)} if timing.drafts else {}),
+        **({"steps": steps} if (steps := timeline_of(timing.step_times)) else {}),
     }

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any, Literal, NotRequired, TypedDict
 
+from meshinfer.api.admin.step_timeline import StepTimeline
+
 
 class _OpenAiUsage(TypedDict):
     prompt_tokens: int
@@ -111,3 +113,4 @@ class BenchResult(TypedDict):
     node_ids: list[str]
     helper_ids: NotRequired[list[str]]
     draft_tokens: NotRequired[dict[str, int]]
+    steps: NotRequired[StepTimeline]

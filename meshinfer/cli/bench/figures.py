@@ -16,6 +16,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,8 @@ class MeasuredAnswer:
     proposed: int = 0
     accepted: int = 0
     """Number of draft tokens that were accepted, out of `proposed`."""
+    steps: dict[str, Any] | None = None
+    """Its mean decode step (`cli.bench.steps`)."""
 
 
 def figures_of(answers: Sequence[MeasuredAnswer]) -> Figures:

@@ -26,6 +26,7 @@ from meshinfer.cli.bench.placing import Need, Workbench
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import FORMAT, Measured, NodeMemory, Report
 from meshinfer.cli.bench.requests import ask_at_once
+from meshinfer.cli.bench.steps import Timeline, mean_timeline
 from meshinfer.cli.output.mesh_texts import name_of
 from meshinfer.cli.output.terminal import err, printable
 
@@ -52,6 +53,7 @@ class _Side:
     predictions: dict[Point, tuple[dict[str, float], bool]] = field(
         default_factory=dict[Point, tuple[dict[str, float], bool]]
     )
+    steps: dict[Point, list[Timeline | None]] = field(default_factory=dict[Point, list[Timeline | None]])
     memory: tuple[NodeMemory, ...] = ()
     uses_mesh: bool = False
     node_ids: set[str] = field(default_factory=set[str])
@@ -122,7 +124,9 @@ class Measurement:
                 short = Point(point.prompt_tokens, min(point.output_tokens, WARM_UP_TOKENS), point.concurrency)
                 self._run(instance, short, side, "warm-up", turn)
             self.tell(progress)
-            side.runs.setdefault(point, []).append(figures_of(self._run(instance, point, side, "run", turn)))
+            answers = self._run(instance, point, side, "run", turn)
+            side.runs.setdefault(point, []).append(figures_of(answers))
+            side.steps.setdefault(point, []).append(answers[0].steps if point.concurrency == 1 else None)
             if point not in self._warm:
                 self._warm.add(point)
                 grown_at = time.monotonic()
@@ -189,6 +193,7 @@ class Measurement:
                     measured=summarise(side.runs[point]),
                     predicted=side.predictions[point][0],
                     prediction_is_measured=side.predictions[point][1],
+                    steps=mean_timeline(side.steps[point]),
                 )
                 for point in self.points
             ),

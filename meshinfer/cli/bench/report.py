@@ -51,6 +51,8 @@ class Measured:
     """The planner's predictions by metric name. Metrics that the planner does not predict are absent."""
     prediction_is_measured: bool = False
     """Whether the prediction uses only measured speeds and links."""
+    steps: dict[str, Any] | None = None
+    """The mean decode step (`cli.bench.steps`), for one request at a time."""
 
     @property
     def point(self) -> Point:

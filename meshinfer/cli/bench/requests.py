@@ -99,4 +99,5 @@ async def _ask(client: httpx.AsyncClient, url: str, body: dict[str, Any]) -> Mea
         "".join(piece.get("text", "") for piece in pieces),
         drafts.get("proposed", 0),
         drafts.get("accepted", 0),
+        result.get("steps"),
     )

@@ -19,6 +19,7 @@ from meshinfer.cli.agent_client import get, instances_of, post
 from meshinfer.cli.bench.figures import MeasuredAnswer, Summary, figures_of, summarise
 from meshinfer.cli.bench.placing import Need, Workbench
 from meshinfer.cli.bench.requests import complete
+from meshinfer.cli.bench.steps import Timeline, mean_timeline, stage_names, timelines_shown
 from meshinfer.cli.bench.tables import with_spread
 from meshinfer.cli.output.speculation import drafts_advice, drafts_text
 from meshinfer.cli.output.terminal import Table, printable
@@ -45,6 +46,8 @@ class PromptComparison:
     proposed: int
     accepted: int
     texts_equal: bool
+    steps: Timeline | None = None
+    """The mean step of the speculative responses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,7 @@ class SpeculationRun:
     prompts: tuple[PromptComparison, ...]
     version: str = __version__
     temperature: float = 0.0
+    stage_names: tuple[str, ...] = ()
 
 
 def compare_decoding(
@@ -101,7 +105,10 @@ def compare_decoding(
     instance = get(*agent, f"/instance/{instance_id}")
     compared = tuple(compare_answers(name, runs[name, False], runs[name, True]) for name in prompts)
     placed, report = instance["placement"], instance.get("speculation")
-    return SpeculationRun(bench.model, placed, report, repeats, compared, temperature=temperature)
+    names = stage_names(placed, {node_id: node["name"] for node_id, node in get(*agent, "/topology")["nodes"].items()})
+    return SpeculationRun(
+        bench.model, placed, report, repeats, compared, temperature=temperature, stage_names=(*names,)
+    )
 
 
 def _tokenized(bench: Workbench, text: str) -> list[int]:
@@ -131,6 +138,7 @@ def compare_answers(
         proposed=sum(answer.proposed for answer in speculative),
         accepted=sum(answer.accepted for answer in speculative),
         texts_equal=all(one.text == other.text for one, other in zip(plain, speculative, strict=False)),
+        steps=mean_timeline([answer.steps for answer in speculative]),
     )
 
 
@@ -157,4 +165,5 @@ def speculation_shown(run: SpeculationRun) -> RenderableType:
     heading = Text.assemble(
         (run.model_id, "bold"), f"  generated tokens/s at temperature {run.temperature:g}, {rounds}"
     )
-    return Group(heading, table, *(Text(note, style="dim") for note in notes if note))
+    steps = timelines_shown({each.name: each.steps for each in run.prompts}, run.stage_names)
+    return Group(heading, table, *(Text(note, style="dim") for note in notes if note), *steps)

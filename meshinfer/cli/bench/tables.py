@@ -12,12 +12,15 @@ from rich.text import Text
 from meshinfer.base.units import format_bytes, format_seconds
 from meshinfer.cli.bench.figures import Summary
 from meshinfer.cli.bench.report import Compared, Measured, Report
+from meshinfer.cli.bench.steps import stage_names, timelines_shown
 from meshinfer.cli.output.mesh_texts import Named, route
 from meshinfer.cli.output.terminal import printable, with_home
 
 BAR_CELLS = 36
 _EIGHTHS = " ▏▎▍▌▋▊▉"
 _ITL = ("itl_p50_seconds", "itl_p90_seconds", "itl_p99_seconds")
+_MOST_TIMELINES = 5
+"""More columns would not fit a terminal. The JSON has all."""
 
 
 def report_shown(report: Report, home: Path | None = None) -> RenderableType:
@@ -26,6 +29,8 @@ def report_shown(report: Report, home: Path | None = None) -> RenderableType:
     if any(point.predicted and not point.prediction_is_measured for point in report.points):
         doubt = f"Part of the prediction is assumed: `meshinfer plan {report.model_id} --explain` says what."
         parts.append(Text(with_home(doubt, home), style="dim"))
+    names = stage_names(report.placement, {node.node_id: node.name for node in report.nodes})
+    parts += timelines_shown({each.point.label: each.steps for each in report.points[:_MOST_TIMELINES]}, names)
     parts += ["", bars(report), "", memory_table(report)]
     return Group(*parts)
 

@@ -18,6 +18,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from meshinfer.base.errors import MissingExtra
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
 from meshinfer.engine.interface import Array
@@ -31,7 +32,6 @@ from meshinfer.engine.llama.machine.threads import DecodeThreads
 from meshinfer.engine.llama.machine.tuning import thread_counts
 from meshinfer.engine.llama.range_context import ImageBatch, Logits, RangeContext
 from meshinfer.planning.capacity.offload_memory import offload_kv_format
-from meshinfer.planning.model_card import MTP_SESSIONS
 from meshinfer.system.hardware.cpu import waited_seconds
 from meshinfer.system.native.c_runtime import set_variables
 from meshinfer.topology.kv_format import KvFormat
@@ -57,6 +57,27 @@ It follows the vtable, `hparams` and `mem_attn`. Check this index for each new v
 """
 _NEW_CONTEXT = "constructing llama_context"
 _BUFFER = re.compile(r"(?:buffer|MoE cache) size = +([\d.]+) MiB")
+
+
+class _Cell(ctypes.Structure):
+    """The first members of `llama_memory_recurrent::mem_cell`. The `tail` of cell n is the cell of sequence n."""
+
+    _fields_ = tuple((name, ctypes.c_int32) for name in ("pos", "src", "src0", "tail"))
+
+
+class _RecurrentMemory(ctypes.Structure):
+    """The first members of `llama_memory_recurrent`. Its C API cannot move a state's position back."""
+
+    _fields_ = (
+        ("vtable", ctypes.c_void_p),
+        *((name, ctypes.c_uint32) for name in ("head", "size", "used", "n_rs_seq")),
+        ("rs_idx", ctypes.c_void_p * 3),
+        *((name, ctypes.c_int32) for name in ("n", "rs_z")),
+        *((name, ctypes.c_size_t) for name in ("cells", "cells_end")),
+    )
+
+    def cell(self, index: int) -> _Cell:
+        return _Cell.from_address(self.cells + index * (self.cells_end - self.cells) // self.size)
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,11 +123,8 @@ class ContextSize:
     takes_images: bool = False
     expert_cache_bytes: int = 0
     """Size of the MoE expert cache (see `Offload`). The cache is empty in a new context."""
-    rollback_tokens: int = 0
-    """For how many of a short step's last tokens the recurrent states are kept, so that `Context.remove` can drop them.
-
-    The pool gets further cells for the padding of such steps.
-    """
+    replays: bool = False
+    """Whether rejected draft tokens are dropped by a `StateReplay`."""
 
 
 class Context:
@@ -123,7 +141,9 @@ class Context:
         self.kv_format: KvFormat = _usable_format(layers, size.kv_format)
         with logged_lines() as lines:
             parameters = _parameters(size, self.kv_format)
-            self._range = RangeContext(layers, parameters, takes_images=size.takes_images, is_lazy=is_lazy)
+            self._range = RangeContext(
+                layers, parameters, takes_images=size.takes_images, is_lazy=is_lazy, replays=size.replays
+            )
         # Parse only the last context in the log: earlier contexts only probed the graph.
         first = max(index for index, line in enumerate(lines) if _NEW_CONTEXT in line)
         self.memories = logged_memories(lines[first:])
@@ -131,14 +151,10 @@ class Context:
         self._pointer: Any = self._range.context
         self._memory: Any = lc.llama_get_memory(self._pointer)
         self.most_tokens: int = lc.llama_n_ubatch(self._pointer)
-        self.rollback_tokens: int = lc.llama_n_rs_seq(self._pointer)
-        """`size.rollback_tokens`, or 0 if llama.cpp keeps no such states for this architecture."""
-        self.rolled_back: set[int] = set()
-        """Sequences that continue from a state that was kept for a rollback. `share_state` would share the wrong one."""
-        self.use_window, self.wait = self._range.use_window, self._range.wait
+        self.use_variant, self.wait, self._replay = self._range.use_variant, self._range.wait, self._range.replay
         self.thread_count = 0
         """Number of threads that the latest step used."""
-        self.buffer_bytes = logged_buffer_bytes(lines[first:])
+        self.buffer_bytes = logged_buffer_bytes(lines[first:]) + (self._replay.size_bytes if self._replay else 0)
         """Total size of the KV cache, states, compute buffers, outputs and expert cache, on all devices."""
 
     def close(self) -> None:
@@ -154,22 +170,33 @@ class Context:
         logits: Logits,
         images: ImageBatch | None = None,
         counts: Sequence[int] = (),
+        recorded_at: int | None = None,
     ) -> Array:
         """Call `RangeContext.run` with the thread count chosen for this step."""
-        self.rolled_back.difference_update(seq_ids)
         with self._step(tokens.size):
-            return self._range.run(seq_ids, positions, tokens, hidden, logits, images, counts)
+            return self._range.run(seq_ids, positions, tokens, hidden, logits, images, counts, recorded_at)
 
     def prepare_decode(
         self, seq_ids: Sequence[int], positions: Sequence[int], images: ImageBatch | None
-    ) -> Callable[[list[int], Array | None], Array] | None:
+    ) -> Callable[[list[int]], Array] | None:
         """See `RangeContext.prepare_decode`."""
-        assert self.rolled_back.isdisjoint(seq_ids), "the previous step has run these sequences"
         return self._range.prepare_decode(seq_ids, positions, images)
 
-    def keep_rows_apart(self, *, wanted: bool) -> None:
-        """Compute each row alone, because a batch may move a recurrent state away from those kept for its rollback."""
-        self._range.keeps_rows_apart = wanted
+    def commit(self, seq_id: int, recorded: range, length: int) -> None:
+        """Add `recorded` tokens to a sequence's recurrent states, and truncate the sequence to `length`, where they end."""
+        assert self._replay is not None
+        self.wait()
+        memory = _RecurrentMemory.from_address(ctypes.cast(self._recurrent_memory(), ctypes.c_void_p).value or 0)
+        if memory.size != lc.llama_n_seq_max(self._pointer) or (memory.cells_end - memory.cells) % memory.size:
+            raise MissingExtra("this version of llama.cpp has other caches", do="run `meshinfer engine install`")
+        cell = memory.cell(seq_id).tail
+        self._replay.commit(cell, recorded.start, len(recorded))
+        memory.cell(cell).pos = length - 1
+        self.remove(seq_id, length)
+
+    def take_device_seconds(self) -> float:
+        seconds, self._range.device_seconds = self._range.device_seconds, 0.0
+        return seconds
 
     @property
     def final_states(self) -> Array | None:
@@ -199,10 +226,6 @@ class Context:
 
     def remove(self, seq_id: int, start: int = 0) -> bool:
         """Remove a sequence's positions from `start` on. Returns False if its recurrent state prevents that."""
-        if not start:
-            self.rolled_back.discard(seq_id)
-        elif self.rollback_tokens and start < self.length(seq_id):
-            self.rolled_back.add(seq_id)
         return lc.llama_memory_seq_rm(self._memory, seq_id, start or -1, -1)
 
     def share(self, source: int, target: int, start: int = 0) -> None:
@@ -228,6 +251,7 @@ class Context:
         return lc.llama_state_seq_get_size_ext(self._pointer, seq_id, _flags(only_state))
 
     def save(self, seq_id: int, *, only_state: bool = False) -> State:
+        self.wait()
         state = np.empty(self.saved_bytes(seq_id, only_state=only_state), np.uint8)
         lc.llama_state_seq_get_data_ext(self._pointer, _address(state), len(state), seq_id, _flags(only_state))
         return state
@@ -237,6 +261,7 @@ class Context:
 
         With `only_state`, only the recurrent states and sliding windows are replaced.
         """
+        self.wait()
         read = lc.llama_state_seq_set_data_ext(self._pointer, _address(state), len(state), seq_id, _flags(only_state))
         return read == len(state) > 0
 
@@ -302,11 +327,7 @@ def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:
 
 def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
     parameters = lc.llama_context_default_params()
-    parameters.n_ctx, parameters.n_seq_max = (
-        size.cells + MTP_SESSIONS * size.rollback_tokens,
-        size.sequences + size.has_spare_id,
-    )
-    parameters.n_rs_seq = size.rollback_tokens
+    parameters.n_ctx, parameters.n_seq_max = size.cells, size.sequences + size.has_spare_id
     parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, parameters.n_seq_max)
     parameters.n_outputs_max = max(size.logit_rows, parameters.n_seq_max)
     parameters.n_threads = parameters.n_threads_batch = step_threads().pool_size

@@ -133,7 +133,7 @@ class LlamaEngine(Engine):
         if self._stage is not None:
             self._stage.set_kv_format(load.placement.kv_format)
             self._stage.set_vision(load)
-            self._stage.set_rollback(load)
+            self._stage.set_drafting(load)
             self._stage.chunk_tokens = load.chunk_tokens
             if not load.placement.draft:
                 self._stage.drop_draft()

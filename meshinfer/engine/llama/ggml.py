@@ -21,7 +21,7 @@ from meshinfer.engine.llama.library import failure, ggml_function, lc
 
 POINTER = ctypes.c_void_p
 F32, I32 = 0, 26
-INPUT_FLAG, COMPUTE_FLAG = 1, 16
+INPUT_FLAG, OUTPUT_FLAG, COMPUTE_FLAG = 1, 2, 16
 _WEIGHTS_USAGE = 1
 
 
@@ -65,12 +65,18 @@ TENSOR_ROW = np.dtype(
 first_tensor = ggml_function("ggml_get_first_tensor", POINTER, POINTER)
 new_tensor = ggml_function("ggml_new_tensor_4d", POINTER, POINTER, ctypes.c_int, *[ctypes.c_int64] * 4)
 add_to_graph = ggml_function("ggml_build_forward_expand", None, POINTER, POINTER)
+graph_node = ggml_function("ggml_graph_node", POINTER, POINTER, ctypes.c_int)
 keep_as_output = ggml_function("ggml_set_output", None, POINTER)
 read_tensor = ggml_function("ggml_backend_tensor_get", None, POINTER, POINTER, ctypes.c_size_t, ctypes.c_size_t)
 is_contiguous = ggml_function("ggml_is_contiguous", ctypes.c_bool, POINTER)
 row_bytes = ggml_function("ggml_row_size", ctypes.c_size_t, ctypes.c_int, ctypes.c_int64)
 free_buffer = ggml_function("ggml_backend_buffer_free", None, POINTER)
 fopen = ggml_function("ggml_fopen", POINTER, ctypes.c_char_p, ctypes.c_char_p)
+concatenate = ggml_function("ggml_concat", POINTER, POINTER, POINTER, POINTER, ctypes.c_int)
+size_of = ggml_function("ggml_nbytes", ctypes.c_size_t, POINTER)
+buffer_type = ggml_function("ggml_backend_buffer_get_type", POINTER, POINTER)
+_device_of = ggml_function("ggml_backend_buft_get_device", POINTER, POINTER)
+_device_by_type = ggml_function("ggml_backend_dev_by_type", POINTER, ctypes.c_int)
 _op_name = ggml_function("ggml_op_name", ctypes.c_char_p, ctypes.c_int)
 _wrap = ggml_function("ggml_backend_cpu_buffer_from_ptr", POINTER, POINTER, ctypes.c_size_t)
 _set_usage = ggml_function("ggml_backend_buffer_set_usage", None, POINTER, ctypes.c_int)
@@ -83,6 +89,15 @@ def op_number(name: str) -> int:
     while _op_name(number) != name.encode():
         number += 1
     return number
+
+
+def cpu_device() -> int:
+    return _device_by_type(0)
+
+
+def device_of(tensor: int) -> int:
+    """The device in whose memory an allocated tensor lies."""
+    return _device_of(buffer_type(GgmlTensor.from_address(tensor).buffer)) or cpu_device()
 
 
 def memory_at(address: int, size_bytes: int) -> memoryview:
@@ -112,7 +127,7 @@ def host_buffer(address: int, size_bytes: int, *, holds_weights: bool = False) -
 
 
 def bind(tensor: int, buffer: int, address: int) -> None:
-    """Point a tensor at `address`, which lies in a buffer from `host_buffer`."""
+    """Point a tensor at `address`, which lies in `buffer`."""
     fields = GgmlTensor.from_address(tensor)
     fields.buffer, fields.data = buffer, address
 
@@ -131,16 +146,16 @@ class BufferType(ctypes.Structure):
     )
 
 
-def override_buffer_type(parameters: Any, patterns: Sequence[bytes], buffer_type: BufferType) -> None:
-    """Assign `buffer_type` to the tensors whose names match `patterns`, ahead of other overrides in `parameters`."""
+def override_buffer_type(parameters: Any, patterns: Sequence[bytes], kind: BufferType) -> None:
+    """Assign `kind` to the tensors whose names match `patterns`, ahead of other overrides in `parameters`."""
     texts = [ctypes.create_string_buffer(each) for each in patterns]
-    words = [ctypes.addressof(each) for text in texts for each in (text, buffer_type)]
+    words = [ctypes.addressof(each) for text in texts for each in (text, kind)]
     if given := ctypes.cast(parameters.tensor_buft_overrides, ctypes.POINTER(POINTER)):
         words += takewhile(bool, (given[index] for index in count()))
     overrides = (POINTER * (len(words) + 2))(*words)
     parameters.tensor_buft_overrides = ctypes.addressof(overrides)
     # Keep references, because the C struct holds only raw pointers.
-    parameters.arrays = getattr(parameters, "arrays", None), texts, buffer_type, overrides
+    parameters.arrays = getattr(parameters, "arrays", None), texts, kind, overrides
 
 
 class _PoolParameters(ctypes.Structure):

@@ -47,5 +47,5 @@ class LlamaLayerPrefill:
 
     def close(self) -> None:
         self._cache.shorten(0)
-        self._table.context.use_window(None)
+        self._table.context.use_variant()
         self._resources.close()

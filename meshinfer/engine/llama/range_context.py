@@ -7,7 +7,7 @@ attention mask are built while it runs. Results are read when they are used (`en
 
 from __future__ import annotations
 
-import ctypes
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -21,17 +21,19 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import OutOfMemory, ProtocolError
 from meshinfer.engine.interface import Array
-from meshinfer.engine.llama.ggml import copy_of_floats, memory_at, new_context
-from meshinfer.engine.llama.graphs.block_maxima import BlockMaxima
+from meshinfer.engine.llama.caches.state_replay import StateReplay
+from meshinfer.engine.llama.ggml import copy_of_floats, new_context
 from meshinfer.engine.llama.graphs.cpu_attention import copy_by_head, cpu_buffer_bytes
+from meshinfer.engine.llama.graphs.device_logits import DeviceLogits
 from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphCut, GraphHook
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
-from meshinfer.engine.llama.graphs.kept_batch import KeptBatch
-from meshinfer.engine.llama.graphs.rope_input import SECTIONS, RopeInput, uses_mrope
+from meshinfer.engine.llama.graphs.kept_graph import KeptGraph
+from meshinfer.engine.llama.graphs.rope_input import RopeInput, uses_mrope
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines
-from meshinfer.engine.llama.pending_array import Floats, PendingArray, Results
+from meshinfer.engine.llama.pending_array import BatchLogits, Floats, PendingArray, PendingLogits
 from meshinfer.engine.llama.table_prefetch import add_prefetches
+from meshinfer.engine.llama.token_batch import TokenBatch
 from meshinfer.wire.images import PromptImage, RunPart, rope_positions, run_parts
 
 Logits = Literal["last", "all", "none"]
@@ -89,29 +91,41 @@ class RangeContext:
     """A `llama_context` for loaded layers.
 
     The constructor modifies `parameters`: it installs the graph hook and adjusts the batch and output sizes. Steps may
-    contain images only if `takes_images` is set. With `is_lazy`, `run` need not wait for a GPU.
+    contain images only if `takes_images` is set. With `is_lazy`, `run` need not wait for a GPU. With `replays`, it can
+    record draft tokens.
 
     Raises:
         OutOfMemory: an allocation failed.
     """
 
     def __init__(
-        self, layers: LayerRange, parameters: Any, *, takes_images: bool = False, is_lazy: bool = False
+        self,
+        layers: LayerRange,
+        parameters: Any,
+        *,
+        takes_images: bool = False,
+        is_lazy: bool = False,
+        replays: bool = False,
     ) -> None:
         self._layers, self._cut, self._rope = layers, None, None
         self._window: GraphWindow | None = None
-        self._window_changes = 0
+        self._recorded_at: int | None = None
+        """Where the graphs put their first token into the record of `replay`. None if they record nothing."""
+        self._variants = 0
         self._takes_images, self._is_lazy = takes_images, is_lazy and layers.gpus > 0
-        self._kept_batch = KeptBatch(layers.model)
-        self.keeps_rows_apart = False
-        """Whether each row is a micro-batch of its own. A batch of several rows may move any recurrent state."""
+        self._kept = KeptGraph(layers.model)
+        self._logits = DeviceLogits(layers.model, self._kept)
+        self.replay = StateReplay() if replays else None
+        self._batch = TokenBatch(min(parameters.n_batch, parameters.n_ubatch))
+        self._batches = 0
+        self._submitted_at = self.device_seconds = 0.0
+        """The total time from the submission of each batch to the end of the wait for it."""
         self.cpu_buffer_bytes = 0
         """Size of the CPU compute buffer, which limits how much of the KV cache `copy_by_head` may copy."""
-        self._maxima = BlockMaxima() if layers.is_last and self._is_lazy else None
         self.running: dict[int, int] = {}
         """The first position of each sequence in the batch that a GPU may still be computing."""
         self._pending: list[weakref.ref[PendingArray]] = []
-        """The results of that batch."""
+        """The hidden states of that batch."""
         self.final_states: Floats | PendingArray | None = None
         """The latest `run`'s final hidden states for the MTP head, as (rows, length, width).
 
@@ -129,13 +143,14 @@ class RangeContext:
                 self._rope = RopeInput(parameters.n_ubatch, resources)
             self._hook = GraphHook(self._change, resources)
             self._hook.install(parameters)
-            self._kept_batch.install(parameters)
+            self._kept.install(parameters)
             if not layers.is_last:
                 parameters.n_outputs_max = 0 if self._computes_logits else parameters.n_seq_max
             self.context = new_context(layers.model, parameters, resources)
             self._hook.check()
-            if not (lc.llama_model_is_recurrent(layers.model) or lc.llama_model_is_hybrid(layers.model)):
-                self._kept_batch.locate(self.context)
+            self._kept.locate(self.context)
+            if self.replay:
+                self.replay.allocate(resources)
             if layers.slice.has_mtp or not (self._computes_logits or layers.slice.has_trailer):
                 lc.llama_set_embeddings_nextn(self.context, True, False)
             self._resources = resources.pop_all()
@@ -147,10 +162,8 @@ class RangeContext:
             and not lc.llama_model_is_recurrent(layers.model)
             and layers.header.architecture not in _IN_SEQUENCE_ORDER
         )
-        self._batch = TokenBatch(self._most_tokens)
         self._vocab_size, self._input_width = layers.vocab_size, layers.input_width
         self._result_width = layers.output_width or layers.vocab_size
-        self._padded_vocab_size: int = lc.llama_vocab_n_tokens(lc.llama_model_get_vocab(layers.model))
 
     def close(self) -> None:
         self._pending.clear()
@@ -167,20 +180,25 @@ class RangeContext:
             copy_by_head(graph, self.cpu_buffer_bytes, self._most_tokens, self._layers.kernels)
         if self._layers.maps_table:
             add_prefetches(graph)
-        if self._maxima:
-            self._maxima.connect(graph)
+        if self._layers.is_last and self._is_lazy:
+            self._logits.connect(graph, self._batch.outputs)
+        if self.replay and self._recorded_at is not None:
+            self.replay.record(graph, self._recorded_at)
+        elif self.replay:
+            self.replay.survey(graph)
 
-    def use_window(self, window: GraphWindow | None) -> None:
-        """Restrict the following graphs to the layers of `window`. None restores all layers."""
-        if window is not self._window:
-            self._window = window
-            # A window drops the MTP head's hidden states, so disable that output, or llama.cpp would abort.
-            if self._layers.slice.has_mtp:
-                lc.llama_set_embeddings_nextn(self.context, window is None, False)
-            # Force a new graph by changing the layer offset: llama.cpp reuses a graph only if the offset is the same.
-            # The change has no other effect, because only an MTP context uses the offset.
-            self._window_changes += 1
-            lc.llama_set_nextn_layer_offset(self.context, self._window_changes)
+    def use_variant(self, window: GraphWindow | None = None, recorded_at: int | None = None) -> None:
+        """Restrict the following graphs to the layers of `window`, or let them record their tokens from this place on."""
+        if (window, recorded_at) == (self._window, self._recorded_at):
+            return
+        self._window, self._recorded_at = window, recorded_at
+        # A window drops the MTP head's hidden states, so disable that output, or llama.cpp would abort.
+        if self._layers.slice.has_mtp:
+            lc.llama_set_embeddings_nextn(self.context, window is None, False)
+        # Force a new graph by changing the layer offset: llama.cpp reuses a graph only if the offset is the same.
+        # The change has no other effect, because only an MTP context uses the offset.
+        self._variants += 1
+        lc.llama_set_nextn_layer_offset(self.context, self._variants)
 
     def run_window(
         self, window: GraphWindow, sequence: int, position: int, ids: list[int], hidden: Floats | None
@@ -192,7 +210,7 @@ class RangeContext:
         """
         layers, count = self._layers, len(ids)
         self._keep_pending()
-        self.use_window(window)
+        self.use_variant(window)
         if window.has_entry:
             window.input[:count] = hidden
         elif self._cut:
@@ -224,6 +242,7 @@ class RangeContext:
         logits: Logits = "last",
         images: ImageBatch | None = None,
         counts: Sequence[int] = (),
+        recorded_at: int | None = None,
     ) -> Array:
         """Append a row of `tokens` to each of `sequences`, which have `positions` tokens so far.
 
@@ -235,72 +254,73 @@ class RangeContext:
             logits: ignored except on the last stage.
             images: None if no row's session has an image.
             counts: each row's number of tokens, if the rest is padding. Only for attention layers, without logits.
+            recorded_at: if set, the recurrent states stay unchanged, and `replay` records the tokens from this place on,
+                in the order of the sequence ids.
 
         Returns:
             Hidden states of shape (rows, length, `output_width`). The last stage returns logits of shape
             (n, `vocab_size`) instead, where n is rows, rows × length or 0, depending on `logits`. A lazy context only submits
-            a step of one micro-batch to its GPU, and returns a `PendingArray`.
+            a step of one micro-batch to its GPU, and returns a `PendingArray` or `PendingLogits`.
 
         Raises:
             ProtocolError: a token id, an image or the shape of `hidden` does not fit the model.
             CacheFull: the KV cache is full. Some rows may already have been appended.
         """
-        step = self._check(sequences, positions, tokens, hidden, logits, images, counts)
+        is_apart = recorded_at is not None and self.replay is not None and not self.replay.takes_rows
+        step = self._check(sequences, positions, tokens, hidden, logits, images, counts, is_apart=is_apart)
         self._keep_pending()
-        self.use_window(None)
+        self.use_variant(None, recorded_at)
         if self._is_lazy and len(step.micro_batches) == 1 and not step.micro_batches[0][3]:
             self._fill(step, step.micro_batches[0])
             return self._submit_lazily(step)
         result, states = self._new_result(step), list[Floats]()
         for micro_batch in filter(step.ends, step.micro_batches):
             self._fill(step, micro_batch)
+            self.use_variant(None, recorded_at)
+            recorded_at = None if recorded_at is None else recorded_at + self._batch.size
             chosen, begin, _, part = micro_batch
             if images and part:
                 self._submit_image(part, positions[chosen[0]] + begin, images)
             else:
                 self._submit(self._batch.fields)
             self._read(step, micro_batch, result)
-            if self._layers.slice.has_mtp and len(sequences) == 1:
+            if self._layers.slice.has_mtp and (len(sequences) == 1 or is_apart):
                 states.append(self._read_final_states(self._batch.size))
-        self.final_states = np.concatenate(states)[None] if states else None
+        if states:
+            ranks = sorted(sequences)
+            self.final_states = np.concatenate(states).reshape(*tokens.shape, -1)[[*map(ranks.index, sequences)]]
         return result.reshape(-1, self._vocab_size) if self._layers.is_last else result
 
     def prepare_decode(
         self, sequences: Sequence[int], positions: Sequence[int], images: ImageBatch | None
-    ) -> Callable[[list[int], Floats | None], PendingArray] | None:
-        """Prepare the next decode step before its inputs are known. None if the step needs several micro-batches.
+    ) -> Callable[[list[int]], Array] | None:
+        """Prepare a whole model's next decode step before its tokens are known. None if it needs several micro-batches.
 
-        Returns a function that submits the step with these tokens and hidden states, and so overwrites the logits. No
-        other step may run before it is called.
+        Returns a function that submits the step with these tokens, and so overwrites the logits. No other step may run
+        before it is called.
         """
-        rows, layers = len(sequences), self._layers
-        hidden = None if layers.is_first else np.zeros((rows, 1, self._input_width), np.float32)
-        step = self._check(sequences, positions, np.zeros((rows, 1), np.int32), hidden, "last", images, ())
+        step = self._check(sequences, positions, np.zeros((len(sequences), 1), np.int32), None, "last", images, ())
         if len(step.micro_batches) > 1 or not self._is_lazy:
             return None
-        if self._cut:  # its inputs may also be outputs
-            self._keep_pending()
-        self.use_window(None)
+        self.use_variant()
         self._fill(step, step.micro_batches[0])
-        order = step.micro_batches[0][0]
 
-        def submit(tokens: list[int], hidden: Floats | None) -> PendingArray:
-            if layers.slice.has_mtp and isinstance(self.final_states, PendingArray):
+        def submit(tokens: list[int]) -> Array:
+            if isinstance(self.final_states, PendingArray):
                 self.final_states.keep()
-            ids = [tokens[row] for row in order]
-            if self._cut:
-                self._cut.feed(0, ids, None if hidden is None else hidden[order, 0])
-            if layers.slice.has_vocabulary:
-                self._batch.replace_ids(ids)
+            self._batch.replace_ids([tokens[row] for row in step.micro_batches[0][0]])
             return self._submit_lazily(step)
 
         return submit
 
     def wait(self) -> None:
         """Wait until the latest batch is computed. Raises as `library.check_results` does."""
+        if self.replay:
+            self.replay.wait()
         if self.running:
             lc.llama_synchronize(self.context)
             self.running = {}
+            self.device_seconds += time.perf_counter() - self._submitted_at
             check_results()
 
     def _check(
@@ -312,6 +332,8 @@ class RangeContext:
         logits: Logits,
         images: ImageBatch | None,
         counts: Sequence[int],
+        *,
+        is_apart: bool = False,
     ) -> _Step:
         layers, (rows, length) = self._layers, tokens.shape
         ids: list[list[int]] = tokens.tolist()
@@ -323,6 +345,7 @@ class RangeContext:
             raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
         most = self._most_logit_rows if layers.is_last and logits == "all" else self._most_tokens
+        most = min(most, length) if is_apart else most
         batches = (
             self._image_micro_batches(parts, positions, length)
             if any(parts)
@@ -348,39 +371,38 @@ class RangeContext:
             )
             self._rope.feed([each for span in spans for each in rope_positions(*span)])
 
-    def _submit_lazily(self, step: _Step) -> PendingArray:
+    def _submit_lazily(self, step: _Step) -> Array:
         """Submit the only micro-batch of a step, which has been filled."""
         self._submit(self._batch.fields)
-        layers, rows, size = self._layers, len(step.sequences), self._batch.size
-        shape = (rows * step.kept, self._vocab_size) if layers.is_last else (rows, step.kept, self._result_width)
-        results = PendingArray(shape, partial(self._fetch, step), is_view=layers.is_last)
-        self._pending, self.final_states = [weakref.ref(results)] if step.kept else [], None
+        layers, rows, size, places = self._layers, len(step.sequences), self._batch.size, step.places
+        self._pending, self.final_states = [], None
+        if layers.is_last:
+            batch = BatchLogits(self._logits, self.context, rows * step.kept, partial(self._wait_for, self._batches))
+            order = [place * step.kept + token for place in places for token in range(step.kept)]
+            results = PendingLogits(batch, order, self._vocab_size)
+        else:
+            results = PendingArray((rows, step.kept, self._result_width), partial(self._fetch, step))
+            self._pending.append(weakref.ref(results))
         if layers.slice.has_mtp and not step.counts:
-            shape, places = (rows, size // rows, layers.final_width), step.places
-            self.final_states = PendingArray(
-                shape, lambda: (self._read_final_states(size).reshape(shape)[places], None)
-            )
+            shape = rows, size // rows, layers.final_width
+            self.final_states = PendingArray(shape, lambda: self._read_final_states(size).reshape(shape)[places])
             self._pending.append(weakref.ref(self.final_states))
         return results
 
     def _keep_pending(self) -> None:
-        """Copy the latest batch's results that are still needed, before the next batch overwrites them."""
+        """Copy the latest batch's hidden states that are still needed, before the next batch overwrites them."""
         pending, self._pending, self.final_states = self._pending, [], None
         for reference in pending:
             if (array := reference()) is not None:
                 array.keep()
 
-    def _fetch(self, step: _Step) -> Results:
-        if not (self._maxima and step.kept):
-            self._read(step, step.micro_batches[0], result := self._new_result(step))
-            return result.reshape(-1, self._vocab_size) if self._layers.is_last else result, None
-        places = step.places
-        order = [place * step.kept + token for place in places for token in range(step.kept)]
+    def _fetch(self, step: _Step) -> Floats:
+        self._read(step, step.micro_batches[0], result := self._new_result(step))
+        return result
+
+    def _wait_for(self, batch: int) -> None:
+        assert batch == self._batches, "a later batch has overwritten these logits"
         self.wait()
-        logits, maxima = self._logits(len(order)), self._maxima.read(len(order))
-        if places == sorted(places):
-            return logits, maxima
-        return [logits[at] for at in order], None if maxima is None else maxima[order]
 
     def _micro_batches(self, sequences: Sequence[int], length: int, most_tokens: int) -> Iterator[_MicroBatch]:
         """Split a step into micro-batches that llama.cpp computes with one graph each, without reordering rows."""
@@ -388,7 +410,7 @@ class RangeContext:
             most_tokens = min(most_tokens, self._layers.max_decode_rows or most_tokens)
         groups: list[list[int]] = []
         for row in sorted(range(len(sequences)), key=sequences.__getitem__):
-            fits = groups and not self.keeps_rows_apart and (len(groups[-1]) + 1) * length <= most_tokens
+            fits = groups and (len(groups[-1]) + 1) * length <= most_tokens
             if fits and (self._takes_any_order or sequences[groups[-1][-1]] + 1 == sequences[row]):
                 groups[-1].append(row)
             else:
@@ -449,7 +471,11 @@ class RangeContext:
     def _submit(self, batch: Any) -> None:
         if self._layers.gpus > 1:  # llama.cpp would pipeline the batches, so that `running` would miss earlier ones
             self.wait()
-        self._kept_batch.adopt(self._batch.sequences)
+        if self.replay:
+            self.replay.wait()
+        self._kept.adopt(self._batch.sequences)
+        self._batches += 1
+        self._submitted_at = self._submitted_at if self.running else time.perf_counter()
         code = lc.llama_decode(self.context, batch)
         if code == _NO_SLOT:
             raise CacheFull(f"llama.cpp has no room for {self._batch.size} more tokens in its KV cache")
@@ -476,77 +502,10 @@ class RangeContext:
                 if self._cut and not self._layers.is_last:
                     self._cut.read(first, own)
                 else:
-                    own[:] = self._logits(first + len(own))[first:]
+                    wanted = range(first, first + len(own))
+                    own[:] = self._logits.download(self.context, self._batch.outputs, wanted)[:, : self._vocab_size]
                 first += len(own)
-
-    def _logits(self, rows: int) -> Floats:
-        """A view of the first rows of llama.cpp's output buffer."""
-        logits = memory_at(
-            ctypes.addressof(lc.llama_get_logits(self.context).contents), rows * self._padded_vocab_size * 4
-        )
-        return np.frombuffer(logits, np.float32).reshape(rows, -1)[:, : self._vocab_size]
 
     def _read_final_states(self, tokens: int) -> Floats:
         self.wait()
         return copy_of_floats(lc.llama_get_embeddings_nextn(self.context), (tokens, self._layers.final_width))
-
-
-class TokenBatch:
-    """A `llama_batch` that is filled from Python lists.
-
-    NumPy would be slower: after a step, the processor's caches are cold, and each NumPy call takes 10 µs.
-    """
-
-    def __init__(self, most_tokens: int) -> None:
-        self._ids, self._positions, self._sequences = ((ctypes.c_int32 * most_tokens)() for _ in range(3))
-        self._has_logits = (ctypes.c_int8 * most_tokens)()
-        first, pointer = ctypes.addressof(self._sequences), ctypes.POINTER(ctypes.c_int32)
-        lists = (ctypes.c_void_p * most_tokens)(*range(first, first + ctypes.sizeof(self._sequences), 4))
-        self.starts: dict[int, int] = {}
-        """The first position of each sequence."""
-        self.fields = lc.llama_batch(
-            token=self._ids,
-            pos=self._positions,
-            n_seq_id=(ctypes.c_int32 * most_tokens)(*[1] * most_tokens),
-            seq_id=ctypes.cast(lists, ctypes.POINTER(pointer)),
-            logits=self._has_logits,
-        )
-
-    @property
-    def size(self) -> int:
-        return self.fields.n_tokens
-
-    @property
-    def sequences(self) -> list[int]:
-        return self._sequences[: self.size]
-
-    def clear(self) -> None:
-        self.fields.n_tokens = 0
-        self.starts.clear()
-
-    def replace_ids(self, ids: list[int]) -> None:
-        self._ids[: len(ids)] = ids
-
-    def add(self, sequence: int, position: int, ids: list[int], with_logits: int) -> None:
-        """Append tokens of one sequence. The last `with_logits` of them get logits."""
-        place, count = slice(self.size, self.size + len(ids)), len(ids)
-        self._ids[place], self._sequences[place] = ids, [sequence] * count
-        self._positions[place] = range(position, position + count)
-        self._has_logits[place] = [0] * (count - with_logits) + [1] * with_logits
-        self.fields.n_tokens += count
-        self.starts.setdefault(sequence, position)
-
-    def with_features(self, features: Floats) -> Any:
-        """Return a `llama_batch` with `features` in place of the token ids.
-
-        The positions are repeated, because with M-RoPE llama.cpp reads four coordinates for each token.
-        """
-        fields, size = self.fields, self.size
-        return lc.llama_batch(
-            n_tokens=size,
-            embd=features.ctypes.data_as(ctypes.POINTER(ctypes.c_float)),
-            pos=(ctypes.c_int32 * (SECTIONS * size))(*self._positions[:size] * SECTIONS),
-            n_seq_id=fields.n_seq_id,
-            seq_id=fields.seq_id,
-            logits=fields.logits,
-        )

@@ -1,25 +1,20 @@
 """A pipeline stage on llama.cpp. It runs all steps in one context, with one llama.cpp sequence per KV cache.
 
-Rows are never padded, so the scheduler's batch layout is ignored. Rejected draft tokens are dropped in one of three
-ways, depending on the cache:
+Rows are never padded, so the scheduler's batch layout is ignored. How rejected draft tokens are dropped depends on the cache:
 
-    full attention      the session's next step truncates the cache
-    sliding windows     cells that fall out of the window are preserved (pinned) until the draft is verified
-    recurrent states    the state before the step is pinned on its device; after a rejection, the accepted tokens are
-                        recomputed from it, in the next step's batch if possible
+    full attention              the session's next step truncates the cache
+    sliding windows             cells that fall out of the window are preserved (pinned) until the draft is verified
+    recurrent states, on a GPU  only the accepted tokens enter the states (`engine.llama.caches.state_replay`)
+    other recurrent states      the state before the step is pinned on its device; after a rejection, all layers compute
+                                the accepted tokens again, in the next step's batch if possible
 
 Pinning needs a second sequence id. DeepSeek V4 has none, so its small states are saved in RAM instead.
-
-Pinning moves the state to another cell, so llama.cpp builds a new graph for each step, and CUDA captures none. GPUs with
-spare memory therefore keep a state for each draft token (`n_rs_seq`, `Placement.rollback_tokens`), and pad short drafts
-to one size. That takes 2.2 GB for three draft tokens, four slots and states of 150 MB. Longer drafts are still pinned.
 
 llama.cpp's on-device state copies are avoided: they need one state per id, and abort if the allocation fails.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -30,7 +25,7 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading, SubmitAhead
+from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.caches.block_codec import BlockCodec
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable, StateSnapshot
@@ -48,11 +43,11 @@ from meshinfer.pipeline.scheduling.scheduler import max_step_tokens
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.capacity.offload_memory import host_cache_bytes
-from meshinfer.planning.model_card import MTP_SESSIONS
+from meshinfer.planning.model_card import RECORDED_TOKENS
 from meshinfer.prefix_cache.blocks import KvBlock, Pieces
 from meshinfer.system.hardware.memory import available_bytes, resident_bytes
 from meshinfer.topology.activation_encoding import ActivationEncoding
-from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
 from meshinfer.topology.kv_format import KvFormat
 from meshinfer.wire.frames import Tensor
 from meshinfer.wire.runner_control import LoadSeat
@@ -69,10 +64,8 @@ _MOST_REPEATED = 4
 More tokens get a separate step. Merged tokens must be recomputed again after each further rejection, and on a CPU four
 tokens take about as long as a separate step.
 """
-_PARALLEL_DRAFTS = (1 + MOST_GUESSED) // MTP_SESSIONS - 1
-"""With this many draft tokens for each session, a step still fits the rows of logits."""
-_WIDTH_STEPS = 64
-"""A speculative step is padded to the longest of this many latest ones. Lowering it builds more graphs."""
+_PARALLEL_DRAFTS = 3
+"""The draft tokens of each of several sessions. Rows of a batch need equally many, so few would gain from more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,12 +99,11 @@ class LlamaStage(PipelineStage):
         self._ahead: tuple[list[tuple[int, int, int]], Array] | None = None
         """The rows and the results of the decode step that `prepare_ahead` has submitted."""
         self.set_vision(load)
-        self.set_rollback(load)
-        self._widths: deque[int] = deque(maxlen=_WIDTH_STEPS)
+        self._replays = layers.gpus > 0 and layers.header.architecture in profile_of(LLAMA_ENGINE).rolling_back
+        self._replays &= not traits.window_tokens
+        self.set_drafting(load)
         self._running: dict[int, KvSequence] = {}
         self._verification: _Verification | None = None
-        self._drafts: dict[int, int] = {}
-        """The number of draft tokens in each session's latest step, if llama.cpp has kept their recurrent states."""
         self._accepted: _Verification | None = None
         """Accepted tokens that a rollback removed from the session's cache. The next `forward` recomputes them."""
         self._peak_bytes = 0
@@ -125,7 +117,6 @@ class LlamaStage(PipelineStage):
         context = Context(layers, self._size(rows, context_tokens), is_lazy=True)
         self._table = SequenceTable(context, self._sessions.make_room_beside_pool, self._sessions.forget)
         self._measure_cache()
-        self._count_parallel_drafts()
 
     # --- memory ---------------------------------------------------------------------------------
 
@@ -171,19 +162,15 @@ class LlamaStage(PipelineStage):
             offload = load.placement.seats[load.seat_index].offload
             self.vision = MtmdEncoder(directory, self._layers, offload, self._files_pending)
 
-    def set_rollback(self, load: LoadSeat) -> None:
-        """Set for how many draft tokens the next `resize` keeps recurrent states. Padding would slow a CPU down."""
-        placement, seat, traits = load.placement, load.placement.seats[load.seat_index], self._traits
-        is_suited = traits.has_state and traits.shares_pool and not (traits.window_tokens or placement.extra_slots)
-        self._rollback_tokens = placement.rollback_tokens * (is_suited and seat.offload.uses_only_gpus(seat.layers))
-        self._is_all_on_gpus = all(
+    def set_drafting(self, load: LoadSeat) -> None:
+        """Let several sessions draft at once if all stages compute only on GPUs, which have arithmetic to spare."""
+        placement, traits = load.placement, self._traits
+        is_all_on_gpus = all(
             placement.engine_of(each) == LLAMA_ENGINE and each.offload.uses_only_gpus(each.layers)
             for each in placement.seats
         )
-
-    def _count_parallel_drafts(self) -> None:
-        most = _PARALLEL_DRAFTS if self._traits.is_truncatable else self._table.context.rollback_tokens
-        self.parallel_drafts = min(most, _PARALLEL_DRAFTS) * (self._is_all_on_gpus and self.can_batch)
+        is_suited = traits.shares_pool and (traits.is_truncatable or self._replays)
+        self.parallel_drafts = _PARALLEL_DRAFTS * (is_all_on_gpus and is_suited)
 
     def set_kv_format(self, kv_format: KvFormat) -> None:
         """Set the KV format for the next `resize`. A change drops the prefix cache, which cannot be converted."""
@@ -196,13 +183,11 @@ class LlamaStage(PipelineStage):
             self.draft.resize(self._draft_tokens or context_tokens, self._kv_format)
         before, size = self._table.context.size, self._size(max_rows, context_tokens)
         if size == before:
-            self._count_parallel_drafts()
             return
         self.sessions.evict_to_fit()
         growth_bytes = max(0, self._bytes_at(size.cells) - self._bytes_at(before.cells))
         make = partial(Context, self._layers, size, is_lazy=True)
         self._table.replace_context(make, (available_bytes() - growth_bytes) // 2)
-        self._count_parallel_drafts()
         for kept in self.sessions.entries:
             if not self._table.fits(kept.caches):
                 self.sessions.forget(kept.caches)
@@ -217,13 +202,13 @@ class LlamaStage(PipelineStage):
         return ContextSize(
             cells=max_rows * context_tokens,
             sequences=min(sequences, MOST_SEQUENCES - has_spare_id),
-            step_tokens=max(self.chunk_tokens, 1 + MOST_GUESSED, self._bidirectional_tokens),
-            logit_rows=1 + MOST_GUESSED,
+            step_tokens=max(self.chunk_tokens, RECORDED_TOKENS, self._bidirectional_tokens),
+            logit_rows=RECORDED_TOKENS,
             kv_format=self._kv_format,
             has_spare_id=has_spare_id,
             takes_images=self._takes_images,
             expert_cache_bytes=self._expert_cache_bytes,
-            rollback_tokens=self._rollback_tokens,
+            replays=self._replays,
         )
 
     def _measure_cache(self) -> None:
@@ -261,15 +246,18 @@ class LlamaStage(PipelineStage):
     def wait(self) -> None:
         self._table.context.wait()
 
-    def prepare_ahead(self, control: StepControl) -> SubmitAhead | None:
+    def take_device_seconds(self) -> float:
+        return self._table.context.take_device_seconds()
+
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
         sessions = [number for number, _, _ in control.rows]
         caches = [self._running[number] for number in sessions]
         if (run := self._table.prepare_decode(caches, self._images(sessions))) is None:
             return None
         rows = [(number, position + 1, 1) for number, position, _ in control.rows]
 
-        def submit(tokens: list[int], carried: Sequence[Array] = ()) -> None:
-            self._ahead = rows, run(tokens, carried[0] if carried else None)
+        def submit(tokens: list[int]) -> None:
+            self._ahead = rows, run(tokens)
 
         return submit
 
@@ -279,7 +267,7 @@ class LlamaStage(PipelineStage):
             if list(control.rows) != rows:
                 raise ProtocolError(f"rows {control.rows}", expected=f"{rows}, which were submitted ahead")
             self._feed_head(control, slice(None))
-            return (results,) if self.outputs else results
+            return results
         accepted, self._accepted = self._accepted, None
         repeated = accepted.tokens.shape[1] if accepted else 0
         caches = [self._cache_of(number, position - repeated) for number, position, _ in control.rows]
@@ -288,18 +276,16 @@ class LlamaStage(PipelineStage):
         hidden = carried[0] if carried else None
         if self._verification and self._verification.control.cache == control.cache:
             self._confirm()
-        self._confirm_drafts([number for number, _, _ in control.rows])
         if any(count != tokens.shape[1] for _, _, count in control.rows):
             return self._run_padded(control, caches, tokens, hidden)
         if accepted:
             tokens = np.concatenate((accepted.tokens, tokens), axis=1)
             hidden = None if accepted.hidden is None or hidden is None else np.concatenate((accepted.hidden, hidden), 1)
-        context, count, images = self._table.context, tokens.shape[1], self._images(row[0] for row in control.rows)
-        is_alone, is_parallel = len(self._running) == 1, control.feeds_head and self.parallel_drafts
-        if control.has_draft_tokens and count <= 1 + context.rollback_tokens and (is_alone or is_parallel):
-            self._widths.append(count)
-            results = self._table.verify(caches, tokens, hidden, max(self._widths), images)
-            self._drafts |= {number: length - 1 for number, _, length in control.rows}
+        count, images = tokens.shape[1], self._images(row[0] for row in control.rows)
+        if control.has_draft_tokens and tokens.size > RECORDED_TOKENS:
+            raise ProtocolError(f"a speculative step of {tokens.size} tokens", expected=f"at most {RECORDED_TOKENS}")
+        if control.has_draft_tokens and self._replays:
+            results = self._table.verify(caches, tokens, hidden, images)
         else:
             if control.has_draft_tokens:
                 self._begin_verification(_Verification(control, accepted.before if accepted else None, tokens, hidden))
@@ -364,8 +350,6 @@ class LlamaStage(PipelineStage):
     # --- rollback -------------------------------------------------------------------------------
 
     def _begin_verification(self, step: _Verification) -> None:
-        if step.tokens.shape[1] > 1 + MOST_GUESSED:
-            raise ProtocolError(f"{step.tokens.shape[1] - 1} draft tokens", expected=f"at most {MOST_GUESSED}")
         if self.is_truncatable:
             return
         (session, _, _), *others = step.control.rows
@@ -374,7 +358,7 @@ class LlamaStage(PipelineStage):
         self._confirm()
         cache = self._running[session]
         self._table.prepare([cache], 0)
-        if self._traits.shares_pool and cache.seq_id not in self._table.context.rolled_back:
+        if self._traits.shares_pool:
             self._table.pin_window(cache)
             step = replace(step, before=None)
         elif step.before is None:
@@ -387,15 +371,14 @@ class LlamaStage(PipelineStage):
         self._verification = None
         self._table.pin_window(None)
 
-    def _confirm_drafts(self, sessions: Iterable[int]) -> None:
-        self._table.confirm([self._running[number] for number in sessions if self._drafts.pop(number, 0)])
-
     def _drop_drafts(self, session: int, count: int, lengths: dict[int, int]) -> None:
-        """Drop the last `count` tokens of a step whose recurrent states llama.cpp has kept."""
-        if not 0 < count <= self._drafts[session]:
-            raise ProtocolError(f"a rollback of {count} tokens", expected=f"1 to {self._drafts[session]}")
-        self._table.go_back(cache := self._running[session], cache.length - count)
-        self._confirm_drafts([session])
+        """Drop the last `count` tokens of a step that `SequenceTable.verify` has run."""
+        cache = self._running.get(session)
+        if cache is None or not 0 < count < len(self._table.verified.get(cache, ())):
+            raise ProtocolError(
+                f"a rollback of {count} tokens", expected="it directly after a step with so many drafts"
+            )
+        self._table.go_back(cache, cache.length - count)
         if session in lengths:
             lengths[session] -= count
 
@@ -452,8 +435,8 @@ class LlamaStage(PipelineStage):
         for operation in () if self.is_truncatable else control.operations:
             step = self._verification
             is_affected = step is not None and step.control.cache in (operation.cache, *operation.sources)
-            if operation.kind == "trim" and operation.session and operation.session in self._drafts and operation.rows:
-                self._drop_drafts(operation.session, operation.rows[0], lengths)
+            if operation.kind == "trim" and self._replays:
+                self._drop_drafts(operation.session or 0, sum(operation.rows), lengths)
             elif operation.kind == "trim":
                 if not is_affected or len(operation.rows) != 1:
                     raise ProtocolError("a rollback", expected="it directly after a speculative step of one session")
@@ -467,20 +450,20 @@ class LlamaStage(PipelineStage):
         step = self._verification
         if step and lengths:
             self._roll_back(step.control.rows[0][2] - 1, lengths)
-        for session, count in list(self._drafts.items()) if lengths else ():
-            if self._running[session] in self._table.verified:
-                self._drop_drafts(session, count, lengths)
+        for session, cache in self._running.items():
+            if session in lengths and cache in self._table.verified:
+                self._drop_drafts(session, len(self._table.verified[cache]) - 1, lengths)
         self._confirm()
         self._accepted = self._ahead = None
         return self._detach(lengths, list(self._running))
 
     def _detach(self, kept_lengths: Mapping[int, int], sessions: Sequence[int]) -> dict[int, KvSequence]:
         kept: dict[int, KvSequence] = {}
-        self._confirm_drafts(sessions)
         for number in sessions:
             if (cache := self._running.pop(number, None)) is not None:
                 cache.is_attached = False
                 if kept_lengths.get(number) == cache.length > 0:
+                    self._table.confirm([cache])
                     kept[number] = cache
                 else:
                     cache.shorten(0)

@@ -65,6 +65,9 @@ class MlxSampler:
     def __init__(self) -> None:
         self.waits_for_device = uses_gpu_path()
 
+    def expect(self, sampling: Sampling, indices: range, vocab_size: int) -> None:
+        """MLX draws its noise in the step's graph."""
+
 
 def random_key(seed: int, index: int) -> mx.array:
     """The key for one token's random numbers."""

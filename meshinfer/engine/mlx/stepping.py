@@ -25,7 +25,7 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.engine.interface import CacheSize, MemoryReading, SubmitAhead
+from meshinfer.engine.interface import CacheSize, MemoryReading
 from meshinfer.engine.mlx.caches.cache_entry import Entry, cut_entry
 from meshinfer.engine.mlx.caches.cache_parts import is_truncatable
 from meshinfer.engine.mlx.caches.kv_cache import CacheTable
@@ -360,16 +360,16 @@ class MlxStage(PipelineStage):
     def _decode_images(self, sessions: Iterable[int]) -> StepImages | None:
         return StepImages.of_decode([self.images_of(number) for number in sessions])
 
-    def prepare_ahead(self, control: StepControl) -> SubmitAhead | None:
+    def prepare_ahead(self, control: StepControl) -> Callable[[mx.array], None] | None:
         """The step needs memory for a second copy of any recurrent states, so that it can be undone."""
         gpu, entry = self._gpu, self.caches.batch(control.cache)
-        if gpu is None or self.inputs or self.outputs or not entry.can_run_ahead:
+        if gpu is None or not entry.can_run_ahead:
             return None
         if entry.state_bytes and not self.sessions.make_room(self.caches.state_bytes):
             return None
         images = self._decode_images(number for number, _, _ in control.rows)
 
-        def submit(tokens: mx.array, _carried: Sequence[mx.array] = ()) -> None:
+        def submit(tokens: mx.array) -> None:
             self._is_in_step = True
             gpu.submit_ahead(control, tokens, entry, images)
             self._is_in_step = False

@@ -33,7 +33,6 @@ from meshinfer.engine.interface import (
     Sample,
     SampleInput,
     SerialHead,
-    SubmitAhead,
 )
 from meshinfer.extras.simulator.exact_answers import exact_token
 from meshinfer.extras.simulator.exact_images import ExactEncoder, with_features
@@ -45,6 +44,7 @@ from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.images import FIRST_IMAGE_ID
+from meshinfer.wire.records import Sampling
 from meshinfer.wire.runner_control import LoadSeat
 from meshinfer.wire.steps import StepControl
 
@@ -162,6 +162,8 @@ class _Sampler:
     """
 
     waits_for_device = False
+
+    def expect(self, sampling: Sampling, indices: range, vocab_size: int) -> None: ...
 
     def sample(self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, go_on: Any = None) -> list[Sample]:
         assert all(max(each.seen, default=0) < FIRST_IMAGE_ID for each in inputs), "penalties get image ids"
@@ -298,12 +300,12 @@ class ExactStage(PipelineStage):
     def warm_up(self, tokens: int) -> None:
         del tokens
 
-    def prepare_ahead(self, control: StepControl) -> SubmitAhead:
+    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None]:
         rows = tuple((number, position + 1, 1) for number, position, _ in control.rows)
 
-        def submit(tokens: list[int], carried: Sequence[Array] = ()) -> None:
+        def submit(tokens: list[int]) -> None:
             step = StepControl(cache=control.cache, rows=rows, samples=True)
-            self._ahead = rows, tokens, self.forward(step, self.token_array([[each] for each in tokens]), carried)
+            self._ahead = rows, tokens, self.forward(step, self.token_array([[each] for each in tokens]), ())
 
         return submit
 

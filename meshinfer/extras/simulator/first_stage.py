@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.engine.interface import Array
 from meshinfer.pipeline.scheduling.scheduler import Scheduler
-from meshinfer.pipeline.scheduling.turns import prepare_ahead, take_turn
+from meshinfer.pipeline.scheduling.turns import run_ahead, take_turn
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.wire.runner_control import LoadSeat
@@ -49,5 +49,5 @@ class FirstStage(Scheduler):
         self._run_step(step, control, tokens)
         self.sent()
 
-    def prepare_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
-        return prepare_ahead(self, self._stage, control)
+    def run_ahead(self, control: StepControl) -> Callable[[Array], None] | None:
+        return run_ahead(self, self._stage, control)

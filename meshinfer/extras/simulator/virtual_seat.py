@@ -89,8 +89,8 @@ class VirtualChannel(Channel):
         elif self.is_open:
             self._deliver(frame)
 
-    def send(self, frame: Frame) -> bool:
-        if self.is_open:
+    def send(self, *frames: Frame) -> bool:
+        for frame in frames if self.is_open else ():
             self._transmit(frame)
         return self.is_open
 

@@ -348,10 +348,10 @@ def is_hybrid(header: GgufHeader) -> bool:
     return (architecture := architecture_of(header.metadata)) is not None and architecture.is_hybrid
 
 
-def tensor_parts(header: GgufHeader) -> dict[str, tuple[str, ...]]:
+def tensor_parts(header: GgufHeader, *, of_head: bool = False) -> dict[str, tuple[str, ...]]:
     """Map each tensor that MLX reads to the GGUF names of the matrices fused in it, or to its own name.
 
-    The tensors of an MTP head are left out, because only llama.cpp reads them.
+    These are either the tensors of the model, or those of its MTP head, which must be a hybrid model's.
     """
     if not is_hybrid(header):
         return {name: (name,) for name in header.shapes}
@@ -359,9 +359,9 @@ def tensor_parts(header: GgufHeader) -> dict[str, tuple[str, ...]]:
     for name in header.shapes:
         found = re.match(r"blk\.(\d{1,9})\.(\w+)", name)
         if found is None:
-            parts[name] = (name,)
-        elif (layer := int(found[1])) < _layer_count(header):
-            is_fused = found[2] in _FUSED and not (found[2] == "attn_qkv" and _is_recurrent(header, layer))
+            parts |= {} if of_head else {name: (name,)}
+        elif ((layer := int(found[1])) >= _layer_count(header)) == of_head:
+            is_fused = found[2] in _FUSED and (of_head or found[2] != "attn_qkv" or not _is_recurrent(header, layer))
             parts[name] = tuple(name.replace(found[2], part) for part in _FUSED[found[2]]) if is_fused else (name,)
     return parts
 

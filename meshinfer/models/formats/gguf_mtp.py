@@ -16,7 +16,9 @@ from typing import Any
 
 from meshinfer.models.formats.filenames import MTP_HEAD
 from meshinfer.models.formats.gguf import GGML_TYPES, GgufHeader, GgufTensor, read_header
-from meshinfer.planning.model_card import MtpCard, TensorBytes
+from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
+from meshinfer.planning.model_card import ModelCard, MtpCard, TensorBytes
+from meshinfer.topology.engines import DEFAULT_ENGINE
 
 _IN_EVERY_HEAD = ("nextn.eh_proj", "nextn.enorm", "nextn.hnorm")
 _ROUTER = "ffn_gate_inp"
@@ -130,6 +132,19 @@ def gguf_head_card(header: GgufHeader) -> MtpCard | None:
     spans = tuple((tensor.file.name, tensor.offset, tensor.end) for tensor in tensors)
     streams = header.get("hyper_connection.count", 1) if header.architecture in _READING_ALL_STREAMS else 1
     return MtpCard(weights, _kv_elements_per_token(header), spans, streams=streams)
+
+
+def with_head_for_mlx(card: ModelCard) -> ModelCard:
+    """Give MLX the head of a GGUF model that both engines run. It converts the head's weights like those of a layer."""
+    head, architecture = card.any_head, ARCHITECTURES.get(card.model_type)
+    if card.mtp or not (head and card.on_engine(DEFAULT_ENGINE) and architecture and architecture.is_hybrid):
+        return card
+    layer, size = card.layers[-1].weights, head.weights.packed_bytes
+    converted = size * layer.converted_bytes // max(1, layer.packed_bytes)
+    narrowed = size * layer.narrowed_bytes // max(1, layer.packed_bytes)
+    return replace(
+        card, mtp=replace(head, weights=TensorBytes(size, converted_bytes=converted, narrowed_bytes=narrowed))
+    )
 
 
 def _kv_elements_per_token(header: GgufHeader) -> int:

@@ -9,13 +9,16 @@ once, whatever ended the channel.
 from __future__ import annotations
 
 import contextlib
+import math
 import queue
+import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Literal
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.system.network.sockets import READABLE, Poller
 from meshinfer.transport.arrivals import Arrival, Arrivals
 from meshinfer.transport.secure_socket import SecureSocket
 from meshinfer.wire.frames import Frame, FrameKind, FrameReader, encode_frame
@@ -32,10 +35,10 @@ OUTBOX_FRAMES: dict[ChannelRole, int] = {
     "origin": 4096,
     "sums": 1,  # The all-reduce channel's outbox is unused, because `all_reduce.py` uses the socket directly.
 }
-JOIN_BYTES = 64 * 1024
+JOIN_BYTES = 256 * 1024
 """The buffers of a frame up to this size are concatenated and sent in one call.
 
-Copying 64 KiB takes 5 µs, whereas an additional TLS record and packet take 20 µs.
+That covers the activations of a speculative step. Copying them takes less time than waking the writer thread.
 """
 RECORD_BYTES = 16 * 1024
 """Maximum payload of a TLS record, and therefore of one read."""
@@ -44,6 +47,12 @@ LARGE_FRAME_BYTES = 256 * 1024
 """Smallest frame whose transfer time is a useful bandwidth sample: 16 TLS records, or 20 ms at 100 Mbit/s."""
 ARRIVALS_APART_SECONDS = 1.0
 """Minimum interval between two bandwidth samples reported to the `on_arrival` callback."""
+
+LENT_SECONDS = 0.25
+"""For how long after a decode step the reader thread leaves the socket to the engine thread.
+
+Lowering it wakes the reader thread more often. Raising it delays noticing a closed channel during a very long step.
+"""
 
 INCOMING: dict[tuple[ChannelRole, bool], tuple[FrameKind, ...]] = {
     ("activations", False): (FrameKind.STEP, FrameKind.RING),
@@ -83,6 +92,12 @@ class Channel:
         self._finish_reason = ""
         """Why the channel will end once the outbox is sent; empty until `finish` is called."""
         self._on_end: Callable[[str], None] = lambda _reason: None
+        self._incoming: _Incoming | None = None
+        self._reading = threading.Lock()
+        """Held by the thread that waits for the socket or reads it."""
+        self._lent_until, self._returned = 0.0, threading.Event()
+        self._is_awaited = False
+        """Whether `receive` has found the socket taken, and so relies on the reader thread for the next frame."""
 
     @property
     def secure(self) -> SecureSocket:
@@ -104,25 +119,73 @@ class Channel:
 
         Args:
             max_payload_bytes: limit for the tensors of one incoming frame.
-            deliver: called on the reader thread with each frame; nothing more is read until it returns.
+            deliver: called on the reading thread with each frame; nothing more is read until it returns.
             on_end: called once, on any thread, with the reason.
             on_arrival: called on the reader thread with the timing of a large frame, if it is a useful bandwidth
                 sample; at most once a second.
         """
         self._on_end = on_end
         reader = FrameReader(INCOMING.get((self.role, self.dialled), ()), max_payload_bytes)
-        self._threads = 2
-        for name, work in (("reads", lambda: self._read(reader, deliver, on_arrival)), ("writes", self._write)):
+
+        def hand_over(frame: Frame) -> None:
+            self._is_awaited = False
+            deliver(frame)
+
+        self._incoming, self._threads = _Incoming(reader, hand_over, on_arrival), 2
+        for name, work in (("reads", self._read), ("writes", self._write)):
             threading.Thread(target=self._run_until_end, args=(work,), name=f"{self.role} {name}", daemon=True).start()
 
-    def send(self, frame: Frame) -> bool:
-        """Queue `frame` for sending. False if the channel has ended, or ends now because the peer reads too slowly."""
+    def lend(self, *, wanted: bool) -> bool:
+        """Leave the socket to `receive` for `LENT_SECONDS`, or end that. Returns False if the channel was not started."""
+        self._lent_until = time.monotonic() + LENT_SECONDS if wanted else 0.0
+        if not wanted:
+            self._returned.set()
+        return self._incoming is not None
+
+    def receive(self, deadline: float, wake_up: socket.socket) -> bool:
+        """Read on the calling thread until a frame is delivered, `wake_up` has a byte, or the deadline has passed.
+
+        Returns False if the reader thread has the socket, or the channel has ended.
+        """
+        if time.monotonic() >= self._lent_until:
+            return False
+        if not self._reading.acquire(blocking=False):
+            self._is_awaited = True
+            self._returned.set()
+            return False
+        try:
+            return self.is_open and self._receive(min(deadline, self._lent_until), wake_up)
+        except (MeshinferError, OSError, ValueError) as error:
+            self.end(str(error) or type(error).__name__)
+            return False
+        finally:
+            self._reading.release()
+
+    def _receive(self, deadline: float, wake_up: socket.socket) -> bool:
+        incoming = self._incoming
+        assert incoming is not None
+        incoming.arrivals.ready(time.monotonic())
+        while True:
+            if (received := self._secure.receive_now(incoming.buffer())) == 0:
+                self.end("the peer closed the channel")
+                return False
+            if (received and incoming.take(received)) or (left := deadline - time.monotonic()) <= 0:
+                return True
+            if not received:
+                ready = Poller()
+                for each in (self._secure, wake_up):
+                    ready.register(each.fileno(), READABLE)
+                if wake_up.fileno() in dict(ready.poll(math.ceil(1000 * left))):
+                    wake_up.recv(RECORD_BYTES)
+                    return True
+
+    def send(self, *frames: Frame) -> bool:
+        """Queue frames for sending. False if the channel has ended, or ends now because the peer reads too slowly."""
         if not self.is_open:
             return False
         try:
-            if self._send_now(frame):
-                return True
-            self._outbox.put_nowait(frame)
+            for frame in () if self._send_now(frames) else frames:
+                self._outbox.put_nowait(frame)
         except queue.Full:
             self.end(f"the peer is {self._outbox.maxsize} frames behind")
             return False
@@ -131,15 +194,15 @@ class Channel:
             return False
         return True
 
-    def _send_now(self, frame: Frame) -> bool:
-        """Write a small frame on the calling thread. Returns False if it is large, or if earlier frames are pending."""
-        size = len(frame.control) + sum(tensor.data.nbytes for tensor in frame.tensors)
+    def _send_now(self, frames: Sequence[Frame]) -> bool:
+        """Write small frames on the calling thread. Returns False if they are large, or if earlier frames are pending."""
+        size = sum(len(frame.control) + sum(each.data.nbytes for each in frame.tensors) for frame in frames)
         if not self._threads or size > JOIN_BYTES or not self._writing.acquire(blocking=False):
             return False
         try:
             if self._outbox.unfinished_tasks:
                 return False
-            data = memoryview(b"".join(encode_frame(frame)))
+            data = memoryview(b"".join(piece for frame in frames for piece in encode_frame(frame)))
             self._rest = data[self._secure.send_now(data) :]
             if self._rest:
                 self._outbox.put_nowait("rest")
@@ -162,6 +225,7 @@ class Channel:
                 return
             self._end_reason = reason or "closed"
         self._secure.shut_down()
+        self.lend(wanted=False)
         # If the outbox is full, the writer needs no stop marker: its next write fails on the closed socket.
         with contextlib.suppress(queue.Full):
             self._outbox.put_nowait(None)
@@ -183,37 +247,19 @@ class Channel:
                 if self._threads == 0:
                     self._secure.close()
 
-    def _read(
-        self, reader: FrameReader, deliver: Callable[[Frame], None], on_arrival: Callable[[Arrival], None] | None
-    ) -> None:
-        arrivals, reported_at = Arrivals(time.monotonic()), float("-inf")
-        record = memoryview(bytearray(RECORD_BYTES))
-        while True:
-            buffer = reader.buffer()
-            # Receive large payloads directly into their buffer. Otherwise read a whole TLS record, so that a small
-            # frame takes one read instead of one per section.
-            is_direct = len(buffer) >= RECORD_BYTES
-            received = self._secure.recv_into(buffer if is_direct else record)
-            if received == 0:
-                return
-            now = time.monotonic()
-            read = 0
-            while read < received:
-                if is_direct:
-                    count = received
-                else:
-                    buffer = reader.buffer()
-                    count = min(len(buffer), received - read)
-                    buffer[:count] = record[read : read + count]
-                read += count
-                arrivals.came(count, now)
-                if (frame := reader.advance(count)) is not None:
-                    arrival = arrivals.end()
-                    if on_arrival and now - reported_at >= ARRIVALS_APART_SECONDS and arrival.tells(LARGE_FRAME_BYTES):
-                        reported_at = now
-                        on_arrival(arrival)
-                    deliver(frame)
-                    arrivals.ready(time.monotonic())
+    def _read(self) -> None:
+        incoming = self._incoming
+        assert incoming is not None
+        while not self._end_reason:
+            if (left := self._lent_until - time.monotonic()) > 0 and not self._is_awaited:
+                self._returned.wait(left)
+                self._returned.clear()
+                continue
+            with self._reading:
+                incoming.arrivals.ready(time.monotonic())
+                while not incoming.take(received := self._secure.recv_into(incoming.buffer())):
+                    if not received:
+                        return
 
     def _write(self) -> None:
         while (frame := self._outbox.get()) is not None:
@@ -226,6 +272,51 @@ class Channel:
             self._outbox.task_done()
 
 
+class _Incoming:
+    """Assembles a channel's frames from the bytes that it reads. The arguments are those of `Channel.start`."""
+
+    def __init__(
+        self, reader: FrameReader, deliver: Callable[[Frame], None], on_arrival: Callable[[Arrival], None] | None
+    ) -> None:
+        self._reader, self._deliver, self._on_arrival = reader, deliver, on_arrival
+        self.arrivals, self._reported_at = Arrivals(time.monotonic()), -math.inf
+        self._record, self._is_direct = memoryview(bytearray(RECORD_BYTES)), False
+
+    def buffer(self) -> memoryview:
+        """Where the next read goes.
+
+        Large payloads go directly into their buffer. Otherwise a whole TLS record is read, so that a small frame takes one
+        read instead of one per section.
+        """
+        self._is_direct = len(buffer := self._reader.buffer()) >= RECORD_BYTES
+        return buffer[:RECORD_BYTES] if self._is_direct else self._record
+
+    def take(self, received: int) -> bool:
+        """Process the bytes that were read into `buffer`. Returns whether they have completed a frame."""
+        now, read, is_delivered = time.monotonic(), 0, False
+        while read < received:
+            count = received
+            if not self._is_direct:
+                buffer = self._reader.buffer()
+                count = min(len(buffer), received - read)
+                buffer[:count] = self._record[read : read + count]
+            read += count
+            self.arrivals.came(count, now)
+            if (frame := self._reader.advance(count)) is not None:
+                arrival, is_due = self.arrivals.end(), now - self._reported_at >= ARRIVALS_APART_SECONDS
+                if self._on_arrival and is_due and arrival.tells(LARGE_FRAME_BYTES):
+                    self._reported_at = now
+                    self._on_arrival(arrival)
+                self._deliver(frame)
+                self.arrivals.ready(time.monotonic())
+                is_delivered = True
+        return is_delivered
+
+
 def send_record(origin: Channel, record: RunnerRecord) -> bool:
     """Send a record to an origin. See `Channel.send`."""
-    return origin.send(Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(record)))
+    return send_records(origin, [record])
+
+
+def send_records(origin: Channel, records: Sequence[RunnerRecord]) -> bool:
+    return origin.send(*(Frame(FrameKind.RECORD, 0, 0, RUNNER_RECORDS.encode(each)) for each in records))

@@ -10,17 +10,24 @@ waiting requests.
 
 Both lanes are bounded for frames: a reader thread that finds its lane full stops reading, and TCP slows the sender
 down. Messages that cannot wait, such as a channel's opening or end, are always accepted.
+
+While decode steps flow, the engine thread reads its neighbour's socket itself (`read_directly`). A hand-over would wake
+two threads for each step. During prefill the channel's own thread reads, so that the next chunk arrives meanwhile.
 """
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
+import weakref
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.grammars import GrammarPrepared
+from meshinfer.system.network.sockets import socket_pair
 from meshinfer.wire.frames import Frame
 from meshinfer.wire.messages import ChannelRole
 from meshinfer.wire.runner_control import BePatient, ClearCache, GiveWay, OriginGone, Rebind, StopRunner
@@ -76,6 +83,22 @@ class Mailbox:
         self._changed = threading.Condition()
         self._seats: deque[Mail] = deque()
         self._origins: deque[Mail] = deque()
+        self._direct: Channel | None = None
+        self._reading_thread = 0
+        """The engine thread, while it reads `_direct`."""
+        self._wake_up: tuple[socket.socket, socket.socket] | None = None
+        """A byte that is sent to the second ends the wait for `_direct`."""
+
+    def read_directly(self, channel: Channel | None) -> None:
+        """Let `take` read this channel for a short while. None leaves the latest one to its own thread at once."""
+        if self._direct not in (None, channel):
+            self._direct.lend(wanted=False)
+        self._direct = channel if channel and channel.lend(wanted=True) else None
+        if self._direct and not self._wake_up:
+            self._wake_up = socket_pair()
+            for end in self._wake_up:
+                end.setblocking(False)
+                weakref.finalize(self, end.close)
 
     def news(self) -> list[Broken | Rebind]:
         """Peek at the queued reports of broken channels and of a new epoch. Either may abort the running step."""
@@ -92,14 +115,22 @@ class Mailbox:
                 lane, limit = self._origins, ORIGINS_LANE_RECORDS
             else:
                 lane, limit = self._seats, SEATS_LANE_FRAMES
+            if self._reading_thread == threading.get_ident():
+                lane.append(mail)
+                return
             if self._is_bounded and isinstance(mail, Arrived):
                 self._changed.wait_for(lambda: len(lane) < limit)
             lane.append(mail)
             self._changed.notify_all()
+            if self._reading_thread and self._wake_up:
+                with suppress(BlockingIOError):
+                    self._wake_up[1].send(b"\0")
 
     def take(self, timeout_seconds: float, *, seats_only: bool = False) -> Mail | None:
         """Take the next message, preferring the seats' queue to the origins'. Returns None on timeout."""
         deadline = time.monotonic() + timeout_seconds
+        while self._read(deadline, seats_only=seats_only) and time.monotonic() < deadline:
+            pass
         with self._changed:
             while not self._seats and (seats_only or not self._origins):
                 left = deadline - time.monotonic()
@@ -109,6 +140,19 @@ class Mailbox:
             mail = self._seats.popleft() if self._seats else self._origins.popleft()
             self._changed.notify_all()
             return mail
+
+    def _read(self, deadline: float, *, seats_only: bool) -> bool:
+        """Wait for the direct channel, and read it. Returns False if there is none, or a message is waiting."""
+        if not (self._direct and self._wake_up):
+            return False
+        with self._changed:
+            if self._seats or (self._origins and not seats_only):
+                return False
+            self._reading_thread = threading.get_ident()
+        try:
+            return self._direct.receive(deadline, self._wake_up[0])
+        finally:
+            self._reading_thread = 0
 
 
 def _is_for_origins_lane(mail: Mail) -> bool:

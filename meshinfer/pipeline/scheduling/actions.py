@@ -31,7 +31,7 @@ class CollectStep:
 
 @dataclass(frozen=True, slots=True)
 class ProposeDraft:
-    """Action: get draft tokens from the draft model or MTP head, and pass them to `Scheduler.drafted`."""
+    """Action: get draft tokens from the draft model, and pass them to `Scheduler.drafted`."""
 
     session: int
     record: OpenSession

@@ -15,8 +15,8 @@ All rows of a micro-batch are padded to its longest, which costs memory and time
 stay in separate micro-batches, even if that exceeds the target number of micro-batches. Padding may use only memory
 that no session needs. Sessions of different priorities share only a small micro-batch.
 
-A micro-batch of one session may also contain draft tokens for speculative decoding, from its own text
-(`pipeline.speculation.prompt_lookup`) or from a draft model. The last stage verifies them, and rejected ones are
+A micro-batch of one session may also contain draft tokens for speculative decoding
+(`pipeline.speculation.draft_policy`). The last stage verifies them, and rejected ones are
 dropped from the KV caches. No session may join the micro-batch during verification, because recurrent states and
 sliding windows could then not be rolled back. On GPUs, a few parallel sessions may all have an MTP head's draft tokens.
 
@@ -34,7 +34,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.pipeline.speculation.draft_policy import Draft, DraftPolicy, Proposal
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import DraftCounts
 from meshinfer.wire.steps import CacheOperation
 
@@ -48,6 +49,7 @@ MIXED_ROWS = 4
 """Maximum rows of a micro-batch that mixes priorities. On a CPU, more would slow a chat to a batch job's speed."""
 _GROUP_SPREAD_TOKENS = 64
 """Maximum difference in cache hit length among prompts that are prefilled together, which are padded to the longest."""
+_NO_DRAFT = Draft()
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +62,7 @@ class Forward:
     samples: bool
     tokens: Sequence[Sequence[int]]
     """The input token ids, padded on the right to rows of equal length."""
+    copied_id: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,12 +103,10 @@ class _Row:
     token: int | None
     """The input token of the sequence's next forward pass. None while that token is being sampled."""
     lookup: PromptLookup | None = None
-    draft_tokens: int = 0
-    """Number of draft tokens in the sequence's latest forward pass."""
-    is_looked_up: bool = False
-    """Whether the latest draft tokens came from prompt lookup."""
+    draft: Draft = _NO_DRAFT
+    """That of the forward pass in flight."""
     is_parallel: bool = False
-    """Whether they came from an MTP head while other sessions ran."""
+    """Whether it came from an MTP head while other sessions ran."""
     priority: int = 0
 
 
@@ -125,7 +126,7 @@ class _MicroBatch:
     @property
     def is_verifying(self) -> bool:
         """Whether a forward pass with draft tokens is in flight."""
-        return any(row.draft_tokens for row in self.rows)
+        return any(row.draft.tokens for row in self.rows)
 
     @property
     def sessions(self) -> tuple[int, ...]:
@@ -157,9 +158,10 @@ class MicroBatches:
         guesses: bool = False,
         spare_tokens: Callable[[], int] = lambda: sys.maxsize,
         rolls_back: bool = False,
+        uses_gpus: bool = False,
     ) -> None:
         self._rolls_back = rolls_back
-        self.lookup_budget = LookupBudget()
+        self.policy = DraftPolicy(captures=uses_gpus)
         self.looked_up = self.drafted = DraftCounts()
         """Proposed and accepted draft tokens: `looked_up` from prompt lookup, `drafted` from a model or MTP head."""
         self._wanted_batches = micro_batches
@@ -269,8 +271,8 @@ class MicroBatches:
                 # Drop the unverified draft tokens now. Once the KV cache has moved to the prefix cache, they can no
                 # longer be rolled back.
                 for row in each.rows:
-                    if self._rolls_back and row.draft_tokens and row.session in sessions:
-                        self._trim(each, row, row.draft_tokens)
+                    if self._rolls_back and row.draft.tokens and row.session in sessions:
+                        self._trim(each, row, len(row.draft.tokens))
                 kept = [index for index, row in enumerate(each.rows) if row.session not in sessions]
                 # Move the last rows into the removed rows' places, so that the stages need not shift all other rows.
                 last = [index for index in kept if index >= len(kept)]
@@ -280,18 +282,17 @@ class MicroBatches:
         """Record the tokens that the last stage has sampled. Sequences that were removed are ignored."""
         found = [(each, row) for each in self._micro_batches for row in each.rows if row.session == session]
         for batch, row in found:
-            row.token = tokens[-1]
+            row.token, draft, row.draft = tokens[-1], row.draft, _NO_DRAFT
             if row.lookup:
                 row.lookup.extend(tokens)
-                self.lookup_budget.answered(*((row.draft_tokens, len(tokens) - 1) if row.is_looked_up else (0, 0)))
-            if row.is_looked_up:
-                self.looked_up += DraftCounts(row.draft_tokens, len(tokens) - 1)
-            elif row.draft_tokens:
-                self.drafted += DraftCounts(row.draft_tokens, len(tokens) - 1)
-            if rejected := max(0, row.draft_tokens + 1 - len(tokens)):
+                self.policy.learn(draft, tokens)
+            if draft.tokens:
+                by_model = min(draft.proposed, len(tokens) - 1)
+                self.drafted += DraftCounts(draft.proposed, by_model)
+                self.looked_up += DraftCounts(len(draft.tokens) - draft.proposed, len(tokens) - 1 - by_model)
+            if rejected := max(0, len(draft.tokens) + 1 - len(tokens)):
                 row.position -= rejected
                 self._trim(batch, row, rejected)
-            row.draft_tokens, row.is_looked_up = 0, False
 
     # --- forward passes -------------------------------------------------------------------------
 
@@ -323,7 +324,7 @@ class MicroBatches:
         if self._prompts or [list(each.sessions) for each in self._micro_batches] != [sessions]:
             return False
         lookup = self._micro_batches[0].rows[0].lookup if len(sessions) == 1 else None
-        return not (lookup and self._look_up(lookup))
+        return not (lookup and self._choose(lookup).tokens)
 
     def ran_ahead(self) -> None:
         """Record that the only micro-batch's next decode step was submitted to the GPU in advance."""
@@ -350,7 +351,7 @@ class MicroBatches:
         (batch,) = self._micro_batches
         if (lookup := batch.rows[0].lookup) is None:
             return False
-        return lookup.speedup < speedup or not self._look_up(lookup)
+        return self._choose(lookup).speedup <= max(1.0, speedup)
 
     def may_draft_together(self, sessions: tuple[int, ...]) -> bool:
         """Whether this micro-batch may have an MTP head's draft tokens beside other sessions."""
@@ -360,36 +361,37 @@ class MicroBatches:
             return False
         if not self._rolls_back:
             return self._may_draft(chosen)
-        # While recurrent states await a rollback, the rows of other steps run one by one.
-        is_blocked = any(row.draft_tokens and not row.is_parallel for each in batches for row in each.rows)
+        is_blocked = any(row.draft.tokens and not row.is_parallel for each in batches for row in each.rows)
         return not is_blocked and len(batches) in (1, self.decoding) and len(batches) <= self._wanted_batches
 
     def decode(
-        self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[Sequence[int]] = ()
+        self, sessions: tuple[int, ...], most_tokens: int = sys.maxsize, drafted: Sequence[Proposal] = ()
     ) -> Forward:
-        """Build the next decode step of the ready micro-batch that holds `sessions`.
+        """Build the next decode step of the ready micro-batch that holds `sessions`, with at most `most_tokens` tokens.
 
-        `drafted` holds equally many tokens of a draft model or MTP head for each session, if any. Draft tokens are
-        truncated so that the step has at most `most_tokens` tokens.
+        `drafted` holds the proposal of a draft model or MTP head for each session, if any.
         """
         chosen = next(each for each in self._micro_batches if each.sessions == sessions)
         chosen.ran_at, first = self._next_pass(), chosen.rows[0]
         was_ahead, chosen.is_ahead = chosen.is_ahead, False
-        is_parallel = self.decoding > 1 and any(drafted)
-        drafts: Sequence[Sequence[int]] = drafted if is_parallel else [()] * len(sessions)
-        if not is_parallel and len(sessions) == 1 and not was_ahead and first.lookup and self._may_draft(chosen):
-            drafts = drafted if any(drafted) else [self._look_up(first.lookup)]
-        count = min(len(drafts[0]), max(0, most_tokens // len(sessions) - 1))
-        rows = tuple((row.session, row.position, 1 + count) for row in chosen.rows)
-        pairs = zip(chosen.rows, drafts, strict=True)
-        tokens = [(row.token, *draft[:count]) for row, draft in pairs if row.token is not None]
-        for row in chosen.rows:
-            row.position, row.token, row.draft_tokens = row.position + 1 + count, None, count
-            row.is_looked_up, row.is_parallel = count > 0 and not any(drafted), is_parallel
-        return Forward(chosen.cache, rows, samples=True, tokens=tokens)
+        most, is_parallel = max(0, most_tokens // len(sessions) - 1), self.decoding > 1 and bool(drafted)
+        drafts = [_NO_DRAFT] * len(sessions)
+        if is_parallel:
+            count = min(most, *(len(each.tokens) for each in drafted))
+            drafts = [Draft(each.tokens[:count], count) for each in drafted]
+        elif len(sessions) == 1 and first.lookup:
+            drafts = [self._choose(first.lookup, *drafted, most=most * (not was_ahead and self._may_draft(chosen)))]
+        rows = tuple((row.session, row.position, 1 + len(drafts[0].tokens)) for row in chosen.rows)
+        tokens: list[Sequence[int]] = []
+        for row, draft in zip(chosen.rows, drafts, strict=True):
+            assert row.token is not None
+            tokens.append((row.token, *draft.tokens))
+            row.position += 1 + len(draft.tokens)
+            row.token, row.draft, row.is_parallel = None, draft, is_parallel
+        return Forward(chosen.cache, rows, samples=True, tokens=tokens, copied_id=drafts[0].copied_id)
 
-    def _look_up(self, lookup: PromptLookup) -> Sequence[int]:
-        return draft[: self.lookup_budget.most_tokens] if (draft := lookup.guess()) else ()
+    def _choose(self, lookup: PromptLookup, proposal: Proposal | None = None, *, most: int = sys.maxsize) -> Draft:
+        return self.policy.choose(lookup, proposal or Proposal(), most, is_shared=self.decoding > 1)
 
     def _may_draft(self, batch: _MicroBatch) -> bool:
         verifying = [each for each in self._micro_batches if each.is_verifying]
@@ -530,9 +532,8 @@ class MicroBatches:
         return [prompt.session for prompt in prefilled]
 
     def _row_of(self, prompt: _Prompt) -> _Row:
-        times = self.lookup_budget.times
-        times.forget_level()
-        lookup = PromptLookup(prompt.token_ids, times, lambda: self.decoding > 1) if prompt.speculates else None
+        self.policy.times.forget_level()
+        lookup = PromptLookup(prompt.token_ids) if prompt.speculates else None
         return _Row(prompt.session, prompt.position, prompt.token_ids[-1], lookup, priority=prompt.priority)
 
     def _batch_for(self, rows: Sequence[_Row], among: Sequence[_MicroBatch]) -> _MicroBatch | None:

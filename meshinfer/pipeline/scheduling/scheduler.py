@@ -53,9 +53,9 @@ from meshinfer.pipeline.scheduling.fair_share import FairShare, Precedence, Turn
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep, PendingSteps
 from meshinfer.pipeline.scheduling.step_timeout import paging_seconds
 from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy, Proposal
 from meshinfer.pipeline.speculation.mtp import HeadDrafting
 from meshinfer.pipeline.speculation.speculative import Drafting, DraftSource
-from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.pipeline.vision.image_encoding import ImageEncoding
 from meshinfer.pipeline.vision.image_positions import step_tokens
@@ -136,9 +136,10 @@ class Scheduler:
             prompts_at_once=PROMPTS_AT_ONCE,
             guesses=speculates,
             rolls_back=not stage.is_truncatable,
+            uses_gpus=any(seat.offload.gpus for seat in placement.seats),
             spare_tokens=lambda: self._admission.spare_tokens(),  # noqa: PLW0108 - created later, from `_batches`
         )
-        self.drafts = _draft_source(load, stage, self._batches.lookup_budget.times) if speculates else DraftSource()
+        self.drafts = _draft_source(load, stage, self._batches.policy) if speculates else DraftSource()
         if speculates:
             self._obstacle = NOT_LOADED if placement.draft and not self.drafts.has_model else ""
         else:
@@ -269,10 +270,11 @@ class Scheduler:
                 case "prefilling" if step := self._prefill_step(number, free):
                     return step
                 case "decoding" if free >= len(turn):
-                    if (only := self._only_text()) and self._batches.needs_draft(self.drafts.speedup()):
+                    speedup = self.drafts.speedup()
+                    if speedup and (only := self._only_text()) and self._batches.needs_draft(speedup):
                         return ProposeDraft(number, self._running[number].record, only[1])
-                    is_together = self._drafts_together and self._batches.may_draft_together(turn)
-                    return self._decode_step(turn, free, self.drafts.guess_together(turn) if is_together else ())
+                    may_draft = self.running == 1 or (self._drafts_together and self._batches.may_draft_together(turn))
+                    return self._decode_step(turn, free, self.drafts.proposed(turn) if may_draft else ())
                 case _:
                     if not self._admission.make_room():
                         return None
@@ -375,7 +377,9 @@ class Scheduler:
         After `ran_ahead`, that step is the next action. No session may be opened or cancelled before.
         """
         sessions, admission = [number for number, _, _ in control.rows], self._admission
-        if control.wanted_drafts or control.saves_states or self._has_unsent_changes or len([*self._pending]) > 1:
+        if not control.samples or control.has_draft_tokens or control.wanted_drafts or control.saves_states:
+            return False
+        if self._has_unsent_changes or len([*self._pending]) > 1:
             return False
         if len(sessions) < self.running or admission.free_tokens() < len(sessions):
             return False
@@ -397,8 +401,11 @@ class Scheduler:
 
     # --- steps ----------------------------------------------------------------------------------
 
-    def _decode_step(self, turn: Turn, free_tokens: int, drafted: Sequence[Sequence[int]] = ()) -> RunStep:
-        return self._forward(self._batches.decode(turn, min(free_tokens, self._max_step_tokens), drafted))
+    def _decode_step(self, turn: Turn, free_tokens: int, drafted: Sequence[Proposal] = ()) -> RunStep:
+        first = self._running[turn[0]]
+        is_last = len(turn) == 1 and len(first.generated) + 1 == first.record.max_new_tokens
+        most_tokens = 1 if is_last else min(free_tokens, self._max_step_tokens)
+        return self._forward(self._batches.decode(turn, most_tokens, drafted))
 
     def _prefill_step(self, number: int, free_tokens: int) -> RunStep | None:
         """Build the next prefill step of a session and any prompts batched with it. None if the KV pool is full."""
@@ -417,7 +424,10 @@ class Scheduler:
         return self._forward(self._batches.prefill_group(counts), scored_ids)
 
     def _forward(self, forward: Forward, scored_ids: tuple[int, ...] = ()) -> RunStep:
-        control = StepControl(cache=forward.cache, rows=forward.rows, samples=forward.samples, scored_ids=scored_ids)
+        cache, rows, samples = forward.cache, forward.rows, forward.samples
+        control = StepControl(
+            cache=cache, rows=rows, samples=samples, scored_ids=scored_ids, copied_id=forward.copied_id
+        )
         return self._issue(control, forward.tokens)
 
     def _resume_step(self, number: int, resuming: ResumedSession) -> RunStep:
@@ -465,9 +475,9 @@ class Scheduler:
         """Record that this stage has finished its part of a step."""
         self._pending.sent(self._now())
 
-    def drafted(self, session: int, token_ids: Sequence[int]) -> RunStep:
-        """Build the decode step that verifies `token_ids`, the draft tokens that a `ProposeDraft` action produced."""
-        return self._decode_step((session,), self._admission.free_tokens(), [token_ids])
+    def drafted(self, session: int, proposal: Proposal) -> RunStep:
+        """Build the decode step after a `ProposeDraft` action."""
+        return self._decode_step((session,), self._admission.free_tokens(), [proposal])
 
     def ran_ahead(self) -> None:
         """Record that the engine has submitted the next decode step (`may_run_ahead`)."""
@@ -540,13 +550,12 @@ class Scheduler:
             )
         if max(token.token_id for token in answer.tokens) >= self._stage.vocab_size:
             raise ProtocolError("a token that is not in the vocabulary", expected=f"below {self._stage.vocab_size}")
-        is_typical = pending.is_decode and pending.tells_time and not self.drafts.is_warming_up(pending)
+        is_typical = pending.is_decode and pending.tells_time
         is_alone = self._batches.only is not None
         seconds = max(0.0, now - pending.issued_at - answer.draft_seconds) if is_typical else None
-        if seconds is not None and is_alone:
+        if is_alone:
             after_rollback = any(operation.kind == "trim" for operation in pending.control.operations)
-            # Record the step's time once, because prompt lookup and the draft model share the same statistics.
-            self._batches.lookup_budget.step_took(drafts, seconds, after_rollback=after_rollback)
+            self._batches.policy.times.observe(drafts, seconds, after_rollback=after_rollback)
         self.drafts.verified(pending, answer, seconds if is_alone or self._drafts_together else None)
         running = [token for token in answer.tokens if token.session in self._running]
         for number in {token.session for token in running}:
@@ -593,14 +602,14 @@ class Scheduler:
             send_record(session.channel, SessionFailed(session.record.session_id, code, what))
 
 
-def _draft_source(load: LoadSeat, stage: PipelineStage, times: StepTimes) -> DraftSource:
+def _draft_source(load: LoadSeat, stage: PipelineStage, policy: DraftPolicy) -> DraftSource:
     if load.placement.mtp:
-        return HeadDrafting(stage.vocab_size, times, stage.parallel_drafts)
+        return HeadDrafting(stage.vocab_size, policy, stage.parallel_drafts)
     return (
         Drafting(
             stage.draft,
             is_alone=len(load.placement.stages) == 1,
-            times=times,
+            policy=policy,
             stops_early=not stage.sampler.waits_for_device,
         )
         if stage.draft

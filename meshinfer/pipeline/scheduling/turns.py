@@ -62,7 +62,7 @@ def take_turn(
             pass
 
 
-def prepare_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl) -> Callable[[Array], None] | None:
+def run_ahead(scheduler: Scheduler, stage: EngineStage, control: StepControl) -> Callable[[Array], None] | None:
     """A function that submits the decode step after `control` with its sampled tokens, if scheduler and engine agree."""
     if not (stage.is_asynchronous and scheduler.may_run_ahead(control) and (submit := stage.prepare_ahead(control))):
         return None

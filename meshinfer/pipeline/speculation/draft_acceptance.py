@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Sample
 from meshinfer.wire.records import DraftCounts
 
@@ -21,10 +22,10 @@ def verified_samples(
     """Yield each position's sample and draft statistics, up to the first rejection or one past the draft.
 
     Each position is sampled only when the caller asks for it, because a grammar must first advance by the previous
-    token. The statistics attribute the draft to the MTP head if it is a prefix of `head_draft`, the head's proposal.
+    token. The statistics attribute to the MTP head what the draft shares with `head_draft`, the head's proposal.
     """
     proposed = len(draft)
-    by_head = proposed if tuple(draft) == head_draft[:proposed] else 0
+    by_head = shared_length(list(draft), list(head_draft))
     for index in range(proposed + 1):
         sample = sample_at(index)
         is_accepted = index < proposed and isinstance(sample, Sample) and sample.token_id == draft[index]

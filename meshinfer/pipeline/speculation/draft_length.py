@@ -1,6 +1,6 @@
 """Chooses the number of tokens that a draft model or an MTP head drafts for the next step. Pure.
 
-A step with k draft tokens gives 1 + a + a² + … + aᵏ tokens at the acceptance rate a. It takes longer than a plain step:
+A step with k draft tokens gives 1 + a₁ + a₁a₂ + … tokens, where aᵢ is the acceptance rate at depth i. It takes longer than a plain step:
 the model drafts k tokens, and every stage verifies them (`pipeline.speculation.step_times`). The best k gives the most
 tokens per second.
 
@@ -16,13 +16,11 @@ from __future__ import annotations
 
 import math
 import statistics
-from bisect import bisect
 from collections import deque
 from collections.abc import Sequence
-from itertools import accumulate
-from operator import mul
 
-from meshinfer.pipeline.speculation.step_times import LEAST_GAIN, StepTimes
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy
+from meshinfer.pipeline.speculation.step_times import LEAST_GAIN
 
 MOST_DRAFTED = 8
 """Maximum draft length for a draft model or MTP head. Tokens beyond this length are rarely accepted."""
@@ -56,21 +54,23 @@ _USUAL_ACCEPTANCE = 0.7
 """The prior acceptance rate. SmolLM2-135M drafting for SmolLM2-1.7B reaches 0.5 to 0.7 on prose, 0.85 on code."""
 _TRUSTED_TOKENS, _DOUBTED_TOKENS = 8.0, 2.0
 """Weight of the prior acceptance rate, in verified tokens: at the start of a session, and after a pause."""
-_CONFIDENCES = (0.2, 0.35, 0.5, 0.7, 0.85, 0.95)
-_USUAL_BY_CONFIDENCE = (0.25, 0.35, 0.55, 0.72, 0.8, 0.9, 0.98)
-"""Prior acceptance rate by draft confidence (`_CONFIDENCES`). From SmolLM2 135M drafting for 1.7B, temperature 0.7."""
-_LEARNING_RATE = 0.04
+_DEPTH_WEIGHT, _DEPTH_TOKENS = 0.99, 16.0
+"""The decay of the rate at each depth, and the weight of the rate at all depths in it, in verified tokens."""
+_CERTAIN_SPEEDUP = 1.5
+"""Above this speedup, no plain steps are run for comparison, because an error in it could not reverse the choice."""
+_FREE_CHANGE = 0.1
+"""If a change of the draft length costs less than this share of a step, confidences choose among more tokens."""
 
 
 class DraftLength:
     """Chooses the draft length from the measured step times, drafting times and acceptance rate.
 
-    The caller records the pipeline's steps in `times`, which prompt lookup shares. With `fixed`, drafts have that many
-    tokens or none: llama.cpp builds a new graph for each change of the length, which takes as long as a GPU's step.
+    The caller records the pipeline's steps in `policy`. With `fixed`, drafts have that many tokens or none, because the
+    rows of a batch need equally many.
     """
 
-    def __init__(self, times: StepTimes, fixed: int = 0) -> None:
-        self._times, self._fixed = times, fixed
+    def __init__(self, policy: DraftPolicy, fixed: int = 0) -> None:
+        self._policy, self._times, self._fixed = policy, policy.times, fixed
         self._paused_after: int | None = None
         """The count of speculative steps at the moment when drafting was paused. None once drafting is tried again."""
         self._drafted = deque([0.0], maxlen=_REMEMBERED)
@@ -85,8 +85,9 @@ class DraftLength:
         self._doubts, self._has_gained = 0, False
         """For how many steps in a row drafting has seemed too slow, and whether a token was accepted since the pause."""
         self._position: int | None = None
-        self._by_confidence = list(_USUAL_BY_CONFIDENCE)
-        self._has_confidences = False
+        self._latest = 1
+        self._by_depth = [(0.0, 0.0)] * MOST_DRAFTED
+        """The accepted and the verified tokens."""
         self._assume(_TRUSTED_TOKENS)
 
     def begin(self) -> None:
@@ -98,7 +99,6 @@ class DraftLength:
         self._position = None
         self._pause_left //= PAUSE_FACTOR
         self._times.forget_level()
-        self._by_confidence = [sum(pair) / 2 for pair in zip(self._by_confidence, _USUAL_BY_CONFIDENCE, strict=True)]
         if self._steps >= _PROVEN_STEPS:
             self._assume(_TRUSTED_TOKENS, (_USUAL_ACCEPTANCE + self._accepted / self._verified) / 2)
 
@@ -122,20 +122,21 @@ class DraftLength:
         self._drafted.append(seconds / tokens)
         self._fastest = min(self._fastest, seconds / tokens)
 
-    def checked(self, guesses: int, right: int, confidences: Sequence[float] = ()) -> None:
+    def checked(self, guesses: int, right: int) -> None:
         """Record that `right` of `guesses` draft tokens were accepted. Tokens after a rejection are ignored."""
         self._accepted = _WEIGHT * self._accepted + right
         self._verified = _WEIGHT * self._verified + min(right + 1, guesses)
         self._steps, self._has_gained = self._steps + 1, self._has_gained or right > 0
-        for index, confidence in enumerate(confidences[: min(right + 1, guesses)]):
-            kind, self._has_confidences = bisect(_CONFIDENCES, confidence), True
-            self._by_confidence[kind] += _LEARNING_RATE * ((index < right) - self._by_confidence[kind])
+        for depth, (accepted, verified) in enumerate(self._by_depth[: min(right + 1, guesses)]):
+            self._by_depth[depth] = _DEPTH_WEIGHT * accepted + (depth < right), _DEPTH_WEIGHT * verified + 1
 
-    def speedup(self, drafted: int | None = None, confidences: Sequence[float] = ()) -> float:
-        """The next step's expected speedup with an existing draft of `drafted` tokens, or with a new one if None."""
-        if drafted is None or (drafted and self._fixed):
-            return self._best()[1]
-        return self._times.best_length(self._rates(confidences) or [self._accepted / self._verified] * drafted)[1]
+    def speedup(self) -> float:
+        """The next step's expected speedup with a new draft."""
+        return self._best()[1]
+
+    def cost(self, tokens: int) -> float:
+        """The time to draft so many tokens, in plain decode steps."""
+        return tokens * statistics.median_low(self._drafted or [0.0]) / (self._times.plain_seconds or math.inf)
 
     def limit(self, usual: int, *, stops_early: bool) -> int:
         """The maximum length of the next draft. `usual` is the length that is fastest on average, as `next` returns it.
@@ -143,7 +144,7 @@ class DraftLength:
         A drafter that `stops_early` at low confidence may go well beyond `usual`. Any other drafter gets at most one
         more token, because it always drafts up to the limit.
         """
-        if self._fixed or not (usual and self._has_confidences):
+        if self._fixed or not (usual and self._steps) or self._times.change_cost > _FREE_CHANGE:
             return usual
         return min(self._most, MOST_DRAFTED if stops_early else usual + 1)
 
@@ -154,24 +155,16 @@ class DraftLength:
 
     def goes_on(self, confidences: Sequence[float]) -> bool:
         """Whether one more draft token is worth its time, given the confidences of the tokens drafted so far."""
-        count, reached = len(confidences), math.prod(self._rates(confidences))
+        count, reached = len(confidences), math.prod(map(self._policy.rate_of, confidences))
         gain = reached * self._accepted / self._verified
-        cost = self._times.cost(count + 1, 1 - gain) - self._times.cost(count, 1 - reached) + self._token_cost
+        cost = self._times.cost(count + 1, 1 - gain) - self._times.cost(count, 1 - reached) + self.cost(1)
         return gain > self._best()[1] * cost
-
-    def worth_verifying(self, confidences: Sequence[float]) -> int:
-        """How many of the drafted tokens to verify. At least 1, because returning to plain decoding costs time too."""
-        if self._fixed:
-            return len(confidences)
-        speedup, reached = self._best()[1], list(accumulate(self._rates(confidences), mul))
-        return max(
-            range(1, len(reached) + 1),
-            key=lambda count: sum(reached[:count]) - speedup * self._times.cost(count, 1 - reached[count - 1]),
-        )
 
     def next(self, position: int) -> int:
         """The number of tokens to draft for a session of `position` tokens. May start a pause and return 0."""
-        if self.is_paused(position) or not self._times.plain_seconds or self._times.needs_plain_step:
+        if self.is_paused(position) or not self._times.plain_seconds:
+            return 0
+        if self._times.needs_plain_step and self.speedup() < _CERTAIN_SPEEDUP:
             return 0
         # Reset the estimated verification costs after a pause, because an overestimate would prevent the very
         # speculative steps that could correct it. That is unnecessary if prompt lookup has run enough speculative steps
@@ -183,8 +176,11 @@ class DraftLength:
         self._doubts = 0 if best else self._doubts + 1
         if self._fixed and self._doubts <= _PATIENT_STEPS[self._has_gained]:
             return self._fixed
+        if not best and self._has_gained and self._times.is_settling and self._doubts <= _PATIENT_STEPS[True]:
+            return self._latest
         if not best:
             self.pause()
+        self._latest = best or 1
         return best
 
     def pause(self) -> None:
@@ -193,28 +189,22 @@ class DraftLength:
         self._next_pause, self._steps = min(PAUSE_FACTOR * self._pause_left, _LONGEST_PAUSE_TOKENS), 0
         self._paused_after, self._doubts, self._has_gained = self._times.speculative_steps, 0, False
         self._drafted.clear()
+        self._by_depth = [(0.0, 0.0)] * MOST_DRAFTED
         self._assume(_DOUBTED_TOKENS)
-
-    def _rates(self, confidences: Sequence[float]) -> list[float]:
-        return [self._by_confidence[bisect(_CONFIDENCES, each)] for each in confidences]
 
     @property
     def _most(self) -> int:
         return self._fixed or (min(MOST_DRAFTED, 2 + self._steps) if self._drafted else 1)
 
-    @property
-    def _token_cost(self) -> float:
-        """The time to draft one token, as a fraction of a plain decode step's time."""
-        return statistics.median_low(self._drafted or [0.0]) / (self._times.plain_seconds or math.inf)
-
     def _best(self) -> tuple[int, float]:
         if not self._times.plain_seconds:
             return 0, 1.0
-        acceptance = [self._accepted / self._verified] * self._most
+        usual = _DEPTH_TOKENS * self._accepted / self._verified
+        acceptance = [(right + usual) / (count + _DEPTH_TOKENS) for right, count in self._by_depth[: self._most]]
         # Require a speedup of LEAST_GAIN only to start drafting. Once it runs, any speedup suffices, or noise in the
         # acceptance rate would keep pausing it.
         least_gain = 1.0 if self._steps else LEAST_GAIN
-        return self._times.best_length(acceptance, self._token_cost, least_gain=least_gain, shortest=self._fixed)
+        return self._times.best_length(acceptance, self.cost(1), least_gain=least_gain, shortest=self._fixed)
 
     def _assume(self, tokens: float, acceptance: float = _USUAL_ACCEPTANCE) -> None:
         self._accepted, self._verified = acceptance * tokens, tokens

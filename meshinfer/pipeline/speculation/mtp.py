@@ -7,9 +7,11 @@ The head needs the final hidden states, so it runs on the last stage. Its draft 
          └──────────── acknowledgement: sampled tokens, next draft tokens ────────────┘
 
 The first stage chooses the number of draft tokens from measured times, as for a draft model
-(`pipeline.speculation.draft_length`). It then uses the head's confidence in each token to decide how many to verify.
+(`pipeline.speculation.draft_length`). `pipeline.speculation.draft_policy` then combines them with prompt lookup. While the
+response goes on copying a passage, the head is skipped (`StepControl.copied_id`).
 
-With llama.cpp on GPUs, drafts have a fixed length, and up to `MTP_SESSIONS` sessions draft at once. Each size of batch has its own estimates.
+With llama.cpp on GPUs, up to `MTP_SESSIONS` sessions draft at once, with a fixed length. Each size of batch has its own
+estimates.
 """
 
 from __future__ import annotations
@@ -23,65 +25,49 @@ from meshinfer.engine.interface import DraftRequest, MtpHead
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import DraftLength
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy, Proposal
 from meshinfer.pipeline.speculation.speculative import DraftSource, check_draft, confidence_of, forgetting_on_error
-from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.planning.model_card import MTP_SESSIONS, MTP_WINDOW_TOKENS
 from meshinfer.wire.images import with_placeholders
-from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import HeadDraft, StepAnswer, StepControl
-
-_COLD_STEPS = 2
-"""On a GPU, the first speculative step builds a graph, and the second captures it."""
 
 
 @dataclass(slots=True)
 class _Pace:
     """The estimates for the steps of one batch size, beside one number of other sessions."""
 
-    times: StepTimes
+    policy: DraftPolicy
     length: DraftLength
     steps: int = 0
-    drafted_steps: int = 0
-    """How many of the latest steps in a row had the head's draft tokens."""
 
 
 class HeadDrafting(DraftSource):
     """The first stage's side of MTP: requests draft tokens and stores them for each session's next step.
 
-    `times` holds the times of a session that runs alone. `parallel_drafts` is `EngineStage.parallel_drafts`.
+    `policy` is for a session that runs alone. `parallel_drafts` is `EngineStage.parallel_drafts`.
     """
 
     has_model = True
 
-    def __init__(self, vocab_size: int, times: StepTimes, parallel_drafts: int = 0) -> None:
+    def __init__(self, vocab_size: int, policy: DraftPolicy, parallel_drafts: int = 0) -> None:
         self._vocab_size, self._parallel_drafts = vocab_size, parallel_drafts
         self.most_sessions = MTP_SESSIONS if parallel_drafts else 1
-        self._alone = self._latest = _Pace(times, DraftLength(times, parallel_drafts))
+        self._alone = self._latest = _Pace(policy, DraftLength(policy))
         self._paces = {(1, 1): self._alone}
         """By the numbers of rows and of running sessions."""
         self._running = self._session = 0
         self._proposed: dict[int, HeadDraft] = {}
         """What the head has proposed to follow each session's latest token."""
-        self._in_flight: set[int] = set()
-        """The sessions whose step in flight contains draft tokens from the MTP head."""
 
     @property
     def is_pausing(self) -> bool:
         return self._latest.length.is_pausing
 
-    def is_warming_up(self, step: PendingStep) -> bool:
-        is_drafted = self._parallel_drafts and step.control.has_draft_tokens and step.sessions[0] in self._in_flight
-        return bool(is_drafted) and self._pace(len(step.sessions)).drafted_steps < _COLD_STEPS
-
-    def speedup(self) -> float:
-        draft = self._proposed.get(self._session) or HeadDraft(0, (), ())
-        return self._alone.length.speedup(len(draft.tokens), draft.confidences)
-
     def _pace(self, rows: int) -> _Pace:
         key = rows, max(rows, self._running)
         if key not in self._paces:
-            self._paces[key] = _Pace(times := StepTimes(), DraftLength(times, self._parallel_drafts))
+            self._paces[key] = _Pace(policy := DraftPolicy(captures=True), DraftLength(policy, self._parallel_drafts))
         return self._paces[key]
 
     def prepare(self, control: StepControl, known_tokens: int, running: int = 1) -> StepControl:
@@ -99,20 +85,11 @@ class HeadDrafting(DraftSource):
         wanted = pace.length.limit(pace.length.next(known_tokens if running == 1 else pace.steps), stops_early=False)
         return replace(control, feeds_head=True, wanted_drafts=wanted)
 
-    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
-        del record, tokens
-        if (draft := self._proposed.get(session)) is None:
-            return ()
-        self._in_flight.add(session)
-        return draft.tokens[: self._alone.length.worth_verifying(draft.confidences)]
-
-    def guess_together(self, sessions: Sequence[int]) -> Sequence[Sequence[int]]:
+    def proposed(self, sessions: Sequence[int]) -> Sequence[Proposal]:
         drafts = [self._proposed[each] for each in sessions if each in self._proposed]
-        if len(drafts) < len(sessions):
-            return ()
-        self._in_flight.update(sessions)
-        count = min(len(each.tokens) for each in drafts)
-        return [each.tokens[:count] for each in drafts]
+        cost = self._pace(len(sessions)).length.cost
+        proposals = [Proposal(each.tokens, each.confidences, cost(len(each.tokens))) for each in drafts]
+        return proposals if len(drafts) == len(sessions) else ()
 
     def verified(self, step: PendingStep, answer: StepAnswer, seconds: float | None) -> None:
         """Process a decode step's reply: update the acceptance rate, and keep the MTP head's new draft tokens.
@@ -130,21 +107,20 @@ class HeadDrafting(DraftSource):
                 )
             if len(draft.confidences) != len(draft.tokens):
                 raise ProtocolError(f"{len(draft.confidences)} confidences", expected="one for each draft token")
-        if seconds is not None and pace is not self._alone:
-            pace.times.observe(control.rows[0][2] - 1, seconds, after_rollback=False)
-        pace.drafted_steps = (pace.drafted_steps + 1) * (step.sessions[0] in self._in_flight)
+        if pace is not self._alone:
+            pace.policy.times.observe(control.rows[0][2] - 1, seconds, after_rollback=False)
         for session in step.sessions:
-            draft = self._proposed.pop(session, None)
             # Do not update the acceptance rate while drafting is paused, because the pause has just reset that rate.
-            if draft and session in self._in_flight and control.has_draft_tokens and not pace.length.is_pausing:
-                check_draft(pace.length, draft.tokens, draft.confidences, answer.tokens_of(session))
-            self._in_flight.discard(session)
+            # Nor where lookup has drafted further: it would have done so with a shorter proposal too.
+            draft = self._proposed.pop(session, None)
+            if draft and not pace.length.is_pausing and len(draft.tokens) >= control.rows[0][2] - 1:
+                check_draft(pace.length, draft.tokens, answer.tokens_of(session))
         newest = [*self._proposed.values(), *answer.drafts][-MTP_SESSIONS:]  # older ones are of ended sessions
         self._proposed = {each.session: each for each in newest}
         if answer.drafts:
             pace.length.drafted(max(len(each.tokens) for each in answer.drafts), answer.draft_seconds)
-        elif control.wanted_drafts:  # Count a missing draft as a rejection, so that a failing head is paused.
-            pace.length.checked(1, 0)
+        elif control.wanted_drafts and not control.goes_on_copying(answer):
+            pace.length.checked(1, 0)  # so that a failing head is paused
 
 
 def with_draft_tokens(
@@ -162,15 +138,15 @@ def _drafted_by(
     head: MtpHead, answer: StepAnswer, control: StepControl, stage: PipelineStage, last_stage: LastStage
 ) -> StepAnswer:
     began, requests = time.perf_counter(), list[DraftRequest]()
+    wanted = 0 if control.goes_on_copying(answer) else control.wanted_drafts
     for session, position, _ in control.rows:
         if (trace := stage.sessions.running(session)) is None:
             continue
         head.follow(text := with_placeholders(trace.tokens, trace.images), session)
-        if control.wanted_drafts and (sampled := answer.tokens_of(session)) and (start := last_stage.start_of(session)):
-            # Confidences choose a draft's length, unless that is fixed.
-            sampling = replace(start.sampling, top_logprobs=-1 if stage.parallel_drafts else 0)
+        if wanted and (sampled := answer.tokens_of(session)) and (start := last_stage.start_of(session)):
+            sampling = replace(start.sampling, top_logprobs=0)
             accepted = position + len(sampled)
-            most = min(control.wanted_drafts, start.prompt_tokens + start.max_new_tokens - accepted - 2)
+            most = min(wanted, start.prompt_tokens + start.max_new_tokens - accepted - 2)
             rest = most, sampling, start.prompt_tokens - start.emitted, start.stop_token_ids
             requests += [DraftRequest(session, text, accepted, sampled[-1], *rest)] * (most > 0)
     drafts: list[HeadDraft] = []

@@ -27,7 +27,7 @@ from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import MOST_DRAFTED, DraftLength
-from meshinfer.pipeline.speculation.step_times import StepTimes
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy, Proposal
 from meshinfer.planning.capacity.memory import DRAFT_CHUNK_TOKENS, DRAFT_WINDOW_TOKENS
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import StepAnswer, StepControl
@@ -74,13 +74,13 @@ def confidence_of(sample: Sample) -> float:
     return math.exp(min(sample.logprob or 0.0, 0.0))
 
 
-def check_draft(length: DraftLength, drafted: Sequence[int], confidences: Sequence[float], sampled: list[int]) -> None:
+def check_draft(length: DraftLength, drafted: Sequence[int], sampled: list[int]) -> None:
     """Record how many draft tokens were accepted.
 
     If the draft was only partly verified, the step's final sampled token is also compared with the first unverified
     draft token.
     """
-    length.checked(min(len(drafted), len(sampled)), shared_length(list(drafted), sampled), confidences)
+    length.checked(min(len(drafted), len(sampled)), shared_length(list(drafted), sampled))
 
 
 class DraftSource:
@@ -89,6 +89,8 @@ class DraftSource:
     has_model = False
     most_sessions = 1
     """How many sessions may run while this source drafts."""
+    seconds = 0.0
+    """How long it has drafted on this stage for the latest step."""
 
     @property
     def is_pausing(self) -> bool:
@@ -100,14 +102,9 @@ class DraftSource:
         """Whether the next call of `read` would draft further tokens beyond the draft that is being verified."""
         return False
 
-    def is_warming_up(self, step: PendingStep) -> bool:
-        """Whether this step was slowed by the start of drafting, and so says nothing about the steps after it."""
-        del step
-        return False
-
-    def speedup(self) -> float:
-        """The expected speedup of the next decode step if it uses this draft model or MTP head."""
-        return 1.0
+    def speedup(self) -> float | None:
+        """The next decode step's expected speedup after `guess`. None if this source does not draft on this stage."""
+        return None
 
     def prepare(self, control: StepControl, known_tokens: int, running: int = 1) -> StepControl:
         """Add a request for draft tokens from a later stage (the MTP head) to a step, if this source needs one.
@@ -132,13 +129,13 @@ class DraftSource:
         del session, tokens
         return False
 
-    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Proposal:
         """Draft tokens for the session, which has `tokens` so far; none if speculation would not be faster."""
         del session, record, tokens
-        return ()
+        return Proposal()
 
-    def guess_together(self, sessions: Sequence[int]) -> Sequence[Sequence[int]]:
-        """Equally many draft tokens for each session of a micro-batch, while several sessions run; or none."""
+    def proposed(self, sessions: Sequence[int]) -> Sequence[Proposal]:
+        """What a later stage has drafted for each session of a micro-batch. Empty unless all have a proposal."""
         del sessions
         return ()
 
@@ -151,15 +148,15 @@ class Drafting(DraftSource):
     """Proposes draft tokens with an instance's draft model, for one session at a time.
 
     `is_alone` means that the instance has one stage, whose steps leave no idle time. The draft model then prefills
-    between steps. `times` is passed to `DraftLength`, and `stops_early` to `DraftLength.limit`.
+    between steps. `policy` is passed to `DraftLength`, and `stops_early` to `DraftLength.limit`.
     """
 
     has_model = True
 
-    def __init__(self, draft: Drafter, *, is_alone: bool, times: StepTimes, stops_early: bool = True) -> None:
+    def __init__(self, draft: Drafter, *, is_alone: bool, policy: DraftPolicy, stops_early: bool = True) -> None:
         draft.forget()
         self._draft, self._is_alone, self._stops_early = draft, is_alone, stops_early
-        self._length = DraftLength(times)
+        self._length = DraftLength(policy)
         self._session = 0
         self._chunk_tokens = READ_TOKENS
         """The current size of the draft model's prefill chunks."""
@@ -213,8 +210,17 @@ class Drafting(DraftSource):
             self._chunk_tokens = max(self._chunk_tokens // 2, READ_TOKENS)
         return True
 
-    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
-        return self._guarded(lambda: self._guess(session, record, tokens), ())
+    def guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Proposal:
+        began = time.perf_counter()
+        drafted = self._guarded(lambda: self._guess(session, record, tokens), ())
+        self.seconds = time.perf_counter() - began
+        return Proposal(drafted, self._confidences, self._length.cost(len(drafted)))
+
+    def prepare(self, control: StepControl, known_tokens: int, running: int = 1) -> StepControl:
+        del known_tokens, running
+        if control.rows[0][2] - 1 != len(self._in_flight):  # the draft that it would continue is not verified
+            self._continue = None
+        return control
 
     def _guess(self, session: int, record: OpenSession, tokens: Sequence[int]) -> Sequence[int]:
         generated = len(tokens) - len(record.token_ids)
@@ -254,11 +260,10 @@ class Drafting(DraftSource):
                 self._length.drafted(len(further), time.perf_counter() - began)
             drafted, window = drafted + further, window + further
         self._in_flight = drafted
-        count = self._length.worth_verifying(self._confidences) if self._confidences else len(drafted)
-        if count == len(drafted) > 0 and self._stops_early and self._draft.is_truncatable and not self._is_alone:
-            idle_tokens = min(self._length.tokens_within(_IDLE_SHARE * self._idle_seconds), left - count - 1)
+        if drafted and self._stops_early and self._draft.is_truncatable and not self._is_alone:
+            idle_tokens = min(self._length.tokens_within(_IDLE_SHARE * self._idle_seconds), left - len(drafted) - 1)
             self._continue = partial(self._draft_ahead, window, idle_tokens, how, stops) if idle_tokens > 0 else None
-        return drafted[: min(count, left - 1)]
+        return drafted[: left - 1]
 
     def _draft_ahead(
         self, known: list[int], most: int, how: Callable[[Sequence[int]], SampleInput], stops: Collection[int]
@@ -282,8 +287,8 @@ class Drafting(DraftSource):
             return
         drafted, ahead = self._in_flight if step.sessions == [self._session] else (), self._ahead
         if drafted:
-            check_draft(self._length, drafted, self._confidences, answer.tokens_of(self._session))
-        self._in_flight, self._continue, self._ahead = (), None, []
+            check_draft(self._length, drafted, answer.tokens_of(self._session))
+        self._in_flight, self._continue, self._ahead, self.seconds = (), None, [], 0.0
         if drafted and ahead and [each.token_id for each in answer.tokens] == [*drafted, ahead[0].token_id]:
             self._ahead = ahead[1:]
         if seconds is not None:

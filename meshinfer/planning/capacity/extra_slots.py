@@ -29,8 +29,6 @@ _LEAST_SLOT_TOKENS = 128
 
 def with_all_slots(placement: Placement) -> Placement:
     """Return `placement` with the slots added on demand counted in `concurrency`, for computing its memory."""
-    if placement.extra_slots:  # added slots reuse the memory that was reserved for rolling back draft tokens
-        placement = replace(placement, rollback_states=False)
     return replace(placement, concurrency=placement.slots, context_tokens=placement.slot_tokens, extra_slots=0)
 
 

@@ -26,6 +26,7 @@ from meshinfer.planning.costs.work import recurrence_of
 from meshinfer.planning.model_card import (
     CACHE_BLOCK_TOKENS,
     MTP_WINDOW_TOKENS,
+    RECORDED_TOKENS,
     STATE_ELEMENT_BYTES,
     LayerCard,
     ModelCard,
@@ -54,8 +55,6 @@ Each further prompt delays the first tokens of the others.
 
 SAVED_STATES = 1
 """Number of extra copies of a session's recurrent states, saved to roll back rejected draft tokens."""
-_ROLLBACK_TOKENS = 16
-"""Maximum tokens in a speculative step: `pipeline.speculation.step_times.MOST_GUESSED` draft tokens plus one."""
 
 # Defaults for model cards that lack the MLP size or the head count. An MLP of four times the hidden size covers Llama,
 # Qwen and SmolLM (2.7 to 3.5), but not Gemma (8). Heads of width 64 are the narrowest in common use; narrower heads
@@ -148,9 +147,7 @@ def offload_needs(engine: str, card: ModelCard, placement: Placement, prefill_ch
     card = with_draft_window(with_vision(card, wanted=placement.vision))
     chunk_tokens = card.step_tokens(placement.chunk_tokens or prefill_chunk_tokens)
     pool = placement.context_tokens, placement.concurrency, chunk_tokens, placement.kv_format
-    return OffloadNeeds(
-        engine, card if placement.mtp else without_mtp(card), *pool, placement.snapshots, placement.rollback_tokens
-    )
+    return OffloadNeeds(engine, card if placement.mtp else without_mtp(card), *pool, placement.snapshots)
 
 
 def _disk_bytes(layer: LayerCard, arithmetic: Arithmetic, expert_slots: int) -> int:
@@ -371,7 +368,7 @@ def _recorded_elements(card: ModelCard) -> int:
     widths = (
         3 * layer.convolution_channels + 2 * card.hidden_size for layer in card.layers if layer.convolution_channels
     )
-    return _ROLLBACK_TOKENS * sum(widths)
+    return RECORDED_TOKENS * sum(widths)
 
 
 def _attends_as_stored(card: ModelCard, arithmetic: Arithmetic) -> bool:

@@ -23,6 +23,7 @@ from meshinfer.planning.model_card import (
     MTP_SESSIONS,
     MTP_SHARED_WINDOW_TOKENS,
     MTP_WINDOW_TOKENS,
+    RECORDED_TOKENS,
     STATE_ELEMENT_BYTES,
     EmbedderCard,
     LayerCard,
@@ -40,8 +41,6 @@ from meshinfer.topology.placement import Offload
 
 ARITHMETIC = Arithmetic.FLOAT32_OVER_STORED
 """On every device, an offloading engine keeps weights as they are in the file, and its activations are float32."""
-SPARE_LOGIT_ROWS = 16
-"""Extra rows in the logits buffer for verifying draft tokens, in addition to one row per session."""
 MTP_TOKENS = MTP_WINDOW_TOKENS + (MTP_SESSIONS - 1) * MTP_SHARED_WINDOW_TOKENS
 """The windows of all sessions together."""
 MTP_CHUNK_TOKENS = 128
@@ -106,9 +105,8 @@ class OffloadNeeds:
         prefill_chunk_tokens: int,
         kv_format: KvFormat,
         snapshots: int = 0,
-        rollback_tokens: int = 0,
     ) -> None:
-        self.engine, self.card, self._rollback_tokens = engine, card, rollback_tokens
+        self.engine, self.card = engine, card
         self._profile = profile_of(engine)
         self.kv_format: KvFormat = offload_kv_format(card, kv_format)
         self._snapshots, self._chunk = snapshots, card.step_tokens(prefill_chunk_tokens)
@@ -142,8 +140,8 @@ class OffloadNeeds:
         self.page_cache_bytes = max(each[1] for each in sizes.values())
         """RAM for the largest layer's experts, because experts on disk pass through RAM one layer at a time."""
         self._staging = max(each[0] + each[1] for each in sizes.values()) // 2
-        self._logits = (concurrency + SPARE_LOGIT_ROWS) * card.vocab_size * _FLOAT_BYTES
-        self._compute = self._compute_bytes(sizes, self._chunk, self._pool_tokens)
+        self._logits = max(concurrency + 1, RECORDED_TOKENS) * card.vocab_size * _FLOAT_BYTES
+        self._compute = self._compute_bytes(sizes, max(self._chunk, RECORDED_TOKENS), self._pool_tokens)
         self._f16_layer = max(2 * layer.kv_elements_per_token * self._cells(layer) for layer in sizes)
         self._mtp, self._mtp_host_bytes = DeviceBytes(), 0
         """The MTP head's memory on the last stage's last device, and in that stage's RAM (excluding the embedding)."""
@@ -175,6 +173,9 @@ class OffloadNeeds:
         window, tokens = min(layer.kv_tokens_limit, self._pool_tokens), self._cells(layer)
         state = layer.state_elements * STATE_ELEMENT_BYTES
         kv, snapshot = math.ceil(token * tokens), math.ceil(token * window) + state
+        if self.card.model_type in self._profile.rolling_back:
+            # The record of draft tokens has a convolution's input and output, and up to as much more.
+            kv += RECORDED_TOKENS * 3 * layer.convolution_channels * _FLOAT_BYTES
         return weights - experts, experts, kv, (self._slots + 1) * state, snapshot
 
     def _cells(self, layer: LayerCard) -> int:
@@ -285,8 +286,6 @@ class OffloadNeeds:
             experts = self.experts[max(last, kept)] - self.experts[max(first, kept)] + offload.expert_cache_bytes
             weights = more.weights + self._dense[last] - self._dense[first] + experts
             cache = self._cache(first, last) + (self.placeholder_bytes(start, end)[0] if first == start else 0)
-            if self._rollback_tokens and not has_cpu_work:
-                cache += self._rollback_bytes(first, last, self.placeholder_bytes(start, end)[1] * (first == start))
             found.append((gpu, replace(more, weights=weights, cache=more.cache + cache)))
             first = last
         return found
@@ -330,13 +329,6 @@ class OffloadNeeds:
 
     def _cache(self, start: int, end: int) -> int:
         return self._kv[end] - self._kv[start] + self._states[end] - self._states[start]
-
-    def _rollback_bytes(self, start: int, end: int, placeholder_state_bytes: int) -> int:
-        """Bytes to roll back draft tokens: saved states, one layer's copy in the compute buffer, and KV padding."""
-        states = [self._states[at + 1] - self._states[at] for at in range(start, end)]
-        each_token = sum(states) + max(states, default=0) + (self._slots + 1) * placeholder_state_bytes
-        cells = (self._kv[end] - self._kv[start]) * CACHE_BLOCK_TOKENS // self._pool_tokens
-        return self._rollback_tokens * each_token + cells
 
     def _snapshot_bytes(self, start: int, end: int) -> int:
         return self._snapshots * (self._snapshot[end] - self._snapshot[start] + self.placeholder_bytes(start, end)[1])

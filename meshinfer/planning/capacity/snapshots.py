@@ -6,14 +6,12 @@ snapshots at the same positions, so the number belongs to the placement, and its
 The searches leave room for `USUAL_SNAPSHOTS`, unless the model then does not fit or is clearly slower (`fallbacks`).
 Every placement, whether planned, user-supplied, repaired or resized, then gets as many snapshots as fit into its nodes'
 spare memory. So snapshots never make a placement impossible.
-
-If more than `USUAL_SNAPSHOTS` fit, spare GPU memory also holds llama.cpp's states for `Placement.rollback_tokens`.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from meshinfer.base.ids import NodeId
@@ -64,23 +62,4 @@ def with_snapshots(
     for key, size in (+one).items():
         spare = max(0, by_id[key[0]].free_bytes(key[1]) - need[key])
         count = min(count, spare // size, max(USUAL_SNAPSHOTS, min(spare // 2, pool[key]) // size))
-    plain = replace(placement, snapshots=count, rollback_states=False)
-    return _with_rollback_states(card, plain, by_id, prefill_chunk_tokens)
-
-
-def _with_rollback_states(
-    card: ModelCard, plain: Placement, nodes: Mapping[NodeId, NodeCard], prefill_chunk_tokens: int
-) -> Placement:
-    """Reserve recurrent states for rolling back draft tokens, if they need at most half of each GPU's spare memory."""
-    wanted = replace(plain, rollback_states=True)
-    on_gpus = (plain.profile_of(seat) for seat in plain.seats if seat.offload.uses_only_gpus(seat.layers))
-    if not (wanted.rollback_tokens and any(card.model_type in each.rolling_back for each in on_gpus)):
-        return plain
-    before, after = (Counter[tuple[NodeId, str]]() for _ in range(2))
-    for placement, need in ((plain, before), (wanted, after)):
-        for index, seat in enumerate(placement.seats):
-            memory = seat_memory(card, placement, index, nodes[seat.node_id], prefill_chunk_tokens)
-            need.update({(seat.node_id, pool): size for pool, size in memory.needs.items()})
-    added = (after - before).items()
-    fits = all(2 * size <= nodes[node].free_bytes(pool) - before[node, pool] for (node, pool), size in added)
-    return wanted if fits else plain
+    return replace(placement, snapshots=count)

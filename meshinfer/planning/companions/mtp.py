@@ -1,7 +1,7 @@
 """Whether a placement uses a model's multi-token prediction (MTP) head. Pure.
 
 The searches leave room for the head on the last stage, unless the model then does not fit, needs more nodes or is
-clearly slower (`fallbacks`). A placement that is user-supplied, repaired or resized loses its head if the memory is
+clearly slower in spite of its drafts (`fallbacks`). A placement that is user-supplied, repaired or resized loses its head if the memory is
 short. So a head never makes a placement impossible.
 """
 
@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from meshinfer.planning.capacity.snapshots import USUAL_SNAPSHOTS
 from meshinfer.planning.costs.cost import worth_moving
-from meshinfer.planning.devices.engines import DEFAULT_ALONE
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.problem import memory_in_turn
@@ -36,13 +35,10 @@ def can_run_head(card: ModelCard, placement: Placement, own_nodes: Sequence[Node
     if (last := placement.profile_of(placement.seats[-1])).offloads:
         engine = card.on_engine(last.name)
         return bool(engine and engine.mtp)
-    return card.mtp is not None and placement.engines == DEFAULT_ALONE
+    return card.mtp is not None
 
 
 def is_head_worth_it(with_room: Plan, without: Plan) -> bool:
-    """Whether to prefer the plan that reserves memory for the MTP head.
-
-    The head's gain depends on the text, so neither plan's prediction includes it.
-    """
+    """Whether to prefer the plan that reserves memory for the MTP head."""
     has_more_nodes = len(with_room.placement.node_ids) > len(without.placement.node_ids)
-    return not (has_more_nodes or worth_moving(with_room.objective_seconds, without.objective_seconds))
+    return not (has_more_nodes or worth_moving(with_room.drafted_seconds, without.drafted_seconds))

@@ -4,8 +4,8 @@ The default engine alone is preferred. Another engine is chosen if that has no p
 Measurement noise and assumed speeds therefore do not change the engine. Assumed speeds are enough in only two cases: a
 node has a discrete GPU that the default engine cannot use well (`wastes_gpu`), or that engine lacks the CPU kernels.
 
-Only an offloading engine runs the MTP head of a GGUF file. A plan with that head is preferred unless it is clearly
-slower or needs another node.
+Times include an MTP head's drafts. Some files have a head that only one engine runs. A plan with it is preferred unless it
+is clearly slower or needs another node.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def is_clearly_better(topology: Topology, card: ModelCard, other: Plan, default:
     is_known = (
         _are_measured(topology, other, default) or gains_gpu or any(it.arithmetic.converts_weights for it in on_main)
     )
-    return is_known and worth_moving(default.objective_seconds, other.objective_seconds)
+    return is_known and worth_moving(default.drafted_seconds, other.drafted_seconds)
 
 
 def _are_measured(topology: Topology, *plans: Plan) -> bool:

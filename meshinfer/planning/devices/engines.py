@@ -104,7 +104,12 @@ def cut_points(card: ModelCard, engines: Iterable[str]) -> tuple[int, ...]:
 
 
 def on_engines(card: ModelCard, engines: Engines) -> ModelCard:
-    """Restrict `card` to what all `engines` support. Tensor parallelism and `ModelCard.mtp` need the default engine."""
+    """Restrict `card` to what all `engines` support. Tensor parallelism needs the default engine alone."""
     if engines != DEFAULT_ALONE:
-        return replace(card, cut_points=cut_points(card, engines), tensor_degrees=(), mtp=None)
+        return replace(
+            card,
+            cut_points=cut_points(card, engines),
+            tensor_degrees=(),
+            mtp=card.mtp if DEFAULT_ENGINE in engines else None,
+        )
     return replace(card, cut_points=cut_points(card, engines)) if card.engines else card

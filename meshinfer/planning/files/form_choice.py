@@ -151,10 +151,11 @@ def _preferred(candidates: Sequence[Candidate], at_hand: Collection[ModelId]) ->
 def _drawbacks(candidate: Candidate) -> tuple[int, ...]:
     """Tie-break key for equally fast candidates, with the most serious drawback first.
 
-    MLX files are preferred to GGUF because they support more features, such as adapters.
+    An MTP head often gains more than is assumed. MLX files support more features than GGUF, such as adapters.
     """
     form = candidate.form
-    return form.is_reduced, not candidate.fits_memory, -candidate.room, candidate.installs, form.name != MLX_FORM
+    costs = form.is_reduced, not candidate.fits_memory, -candidate.room, candidate.installs
+    return *costs, not candidate.may_draft, form.name != MLX_FORM
 
 
 def _fallback(best: Candidate, rivals: Sequence[Candidate]) -> ModelForm | None:

@@ -17,6 +17,7 @@ from meshinfer.planning.capacity.memory import PREFILL_CHUNK_TOKENS
 from meshinfer.planning.capacity.pool_sizes import context_limit, fits_in_some_order, longest_context
 from meshinfer.planning.capacity.room import AGENT_TOKENS
 from meshinfer.planning.costs.cost import StageSpeed, decode_time, prefill_time
+from meshinfer.planning.costs.drafts import LEAST_SHARE
 from meshinfer.planning.costs.measured import node_rates
 from meshinfer.planning.costs.work import model_work
 from meshinfer.planning.devices.engines import engines_on, free_for, usable_devices
@@ -40,8 +41,6 @@ On a Mac, its prefill and its decode take about equally long.
 """
 SHORT_TURN = replace(TURN, prompt_tokens=500, output_tokens=75)
 """The reference request `TURN`, cut to one prefill chunk. Several would make the placement search ten times slower."""
-_ACCEPTANCE, _HEAD_STEP_SHARE = 0.7, 0.15
-"""The assumed acceptance rate of an MTP head's first draft token, and the head's time as a share of a decode step."""
 _ROOMS = AGENT_TOKENS, AGENT_TOKENS // 4
 """Context lengths by which a model's formats are ranked for KV headroom: a coding agent's and a long chat's."""
 _ALWAYS_PLANNED_NODES = 4
@@ -87,14 +86,7 @@ def fastest_device(node: NodeCard, card: ModelCard) -> DeviceTime:
 def turn_seconds(placement: Placement, mesh: Topology, card: ModelCard) -> float:
     """The predicted time of `TURN`, with the gain of the placement's MTP head."""
     turn = predict_placement(placement, mesh, card, TURN)
-    token_seconds = turn.tpot_seconds
-    if placement.mtp:
-        # Verifying a draft token costs about as much as a second token in a prefill chunk, which is expensive for
-        # experts on a CPU.
-        one, two = (predict_placement(placement, mesh, card, replace(TURN, prompt_tokens=count)) for count in (1, 2))
-        step_seconds = (1 + _HEAD_STEP_SHARE) * token_seconds + two.ttft_seconds - one.ttft_seconds
-        token_seconds = min(token_seconds, step_seconds / (1 + _ACCEPTANCE))
-    return turn.ttft_seconds + TURN.output_tokens * token_seconds
+    return turn.ttft_seconds + TURN.output_tokens * turn.tpot_seconds / turn.draft_gain
 
 
 class Candidate:
@@ -128,6 +120,11 @@ class Candidate:
         nodes = (with_extra(node, form.useful_extra) if installs else node for node in topology.nodes)
         self._nodes = [prepared_for(node, card) for node in nodes if engines_on(node, card)]
 
+    @property
+    def may_draft(self) -> bool:
+        """Whether a placement of these files may use an MTP head."""
+        return bool(self._card.any_head) and self.fits_memory and any(node.uses_mtp for node in self._nodes)
+
     @cached_property
     def fits_memory(self) -> bool:
         return self._holds(self._least_tokens, Constraints(engine=self._engine), self._nodes)
@@ -157,9 +154,7 @@ class Candidate:
             stages = self._filled(lambda each: each.prefill_seconds)
             prefill = max(prefill, sum(stages) / len(times))
             decode = sum(self._filled(lambda each: each.decode_seconds))
-        return prefill + decode * (
-            (1 + _HEAD_STEP_SHARE) / (1 + _ACCEPTANCE) if self._card.any_head and self.fits_memory else 1
-        )
+        return prefill + decode * (LEAST_SHARE if self.may_draft else 1)
 
     @cached_property
     def placement(self) -> Placement | None:

@@ -83,7 +83,9 @@ def reasons(
 
 def _mtp(topology: Topology, plan: Plan) -> str:
     node = topology.called(plan.placement.leads[-1].node_id)
-    return f"; an MTP head on {node} proposes draft tokens" if plan.placement.mtp else ""
+    gain = plan.prediction.draft_gain if plan.prediction else 1.0
+    faster = f", for about {gain:.1f} times the decode rate" if gain >= 1.05 else ""
+    return f"; an MTP head on {node} proposes draft tokens{faster}" if plan.placement.mtp else ""
 
 
 def _vision(topology: Topology, plan: Plan) -> str:

@@ -298,9 +298,8 @@ def predict_placement(
         links.append((stages[-1].nodes[0], stages[0].nodes[0]))
     hops = [HopAt(source, target, link_rates(topology, source, target)) for source, target in links]
     speed = stages[0].runs[-1].speed if stages[0].runs else stages[0].rates[0].layers
-    return predict(
-        stages, hops, workload, prefill_chunk_tokens, vision.image_seconds(card, speed) if placement.vision else 0.0
-    )
+    image_seconds = vision.image_seconds(card, speed) if placement.vision else 0.0
+    return predict(stages, hops, workload, prefill_chunk_tokens, image_seconds, has_head=placement.mtp)
 
 
 def _priced_chunk_tokens(

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -113,9 +113,9 @@ class GrammarFollower:
             case Follow(number):
                 self._answers[number] = None
                 self._compiling.submit(self._begin, order)
-            case Advance(number, token_id):
-                if answer := self._answers.get(number):
-                    self._send(answer.advance(token_id))
+            case Advance(number):
+                for state in answer.advance(order) if (answer := self._answers.get(number)) else ():
+                    self._send(state)
             case Forget(number):
                 with self._lock:
                     self._answers.pop(number, None)
@@ -155,12 +155,29 @@ class _GrammarState:
         self._token_ids, self._begun = [*begun, *order.emitted_ids], len(begun)
         self._stop_token_ids = order.stop_token_ids
         self._matcher, self._vocabulary, self._end = matcher, vocabulary, vocabulary.eos_token
+        self._revision, self._bits = 0, b""
         self._replay()
 
-    def advance(self, token_id: int) -> Allowed | Unfit:
-        self._matcher.consume_token(token_id)
-        self._token_ids.append(token_id)
-        return self.state()
+    def advance(self, order: Advance) -> Iterator[Allowed | Unfit]:
+        self._revision = order.revision
+        if (rejected := len(self._token_ids) - self._begun - order.index) > 0:
+            self._matcher.rollback(rejected)
+            del self._token_ids[-rejected:]
+        for token_id in order.token_ids:
+            if order.is_draft and not self._allows(token_id):
+                return
+            self._matcher.consume_token(token_id)
+            self._token_ids.append(token_id)
+            state = self.state()
+            # A draft token that leads nowhere fails the session only if it is sampled.
+            if isinstance(state, Unfit) and order.is_draft:
+                yield Allowed(self._number, len(self._token_ids) - self._begun, b"", self._revision)
+                return
+            yield state
+
+    def _allows(self, token_id: int) -> bool:
+        byte = self._bits[token_id // 8 : token_id // 8 + 1]
+        return bool(byte and byte[0] >> token_id % 8 & 1) and token_id not in self._stop_token_ids
 
     def _renew(self) -> None:
         """Replay the response in a new matcher, because llguidance never frees a matcher's accumulated lexer states."""
@@ -188,7 +205,8 @@ class _GrammarState:
                     bits[token_id // 8] |= 1 << token_id % 8
         if not any(bits):
             return Unfit(self._number, "no token of the model can continue the response in this grammar")
-        return Allowed(self._number, len(self._token_ids) - self._begun, bytes(bits))
+        self._bits = bytes(bits)
+        return Allowed(self._number, len(self._token_ids) - self._begun, self._bits, self._revision)
 
 
 def follow_grammars(connection: MessageSocket, directory: Path, vocabulary_size: int) -> None:

@@ -51,6 +51,7 @@ static ggml_backend_buffer_t allocate(ggml_backend_buffer_type_t _, size_t size)
 }
 
 static void end(ggml_backend_t backend) {
+    synchronize(backend);
     ggml_backend_free(backend->context);
     free(backend);
 }

@@ -2,7 +2,8 @@
 // The file named by FAULTY_GPU holds a fault and the number of graphs that each process computes before it: "abort 50".
 // The faults of `is_spoilt` give finite results, and only for layers and steps that the trial of a device lacks.
 //
-// Like a real GPU, it delivers results only when the host waits for them. Until then, their destination holds NaN.
+// It computes graphs and delivers results only when the host waits for them. Until then, their destination holds NaN.
+// As with CUDA and Metal, a direct read or write of its memory does not wait.
 #include <math.h>
 #include <stdio.h>
 #include <unistd.h>
@@ -12,36 +13,29 @@
 #define MEMORY_BYTES (4ull << 30)
 #include "emulated_gpu.h"
 
-static struct delivery {
-    struct delivery *next;
+// A node to compute, or a copy to the host. The tensors are copies, because the host may build its next graph meanwhile.
+static struct task {
+    struct task *next;
     ggml_backend_t backend;
+    struct ggml_tensor node, sources[GGML_MAX_SRC];
+    char fault[16];
     void *destination;
-    size_t size;
-    char data[];
-} *deliveries;
+    size_t offset, size;
+} *tasks, **last_task = &tasks;
+static void (*free_at_once)(ggml_backend_buffer_t buffer);
+
+static struct task *queue(ggml_backend_t backend, const struct ggml_tensor *node) {
+    struct task *task = *last_task = calloc(1, sizeof *task);
+    task->backend = backend, task->node = *node, last_task = &task->next;
+    for (int index = 0; index < GGML_MAX_SRC; index++)
+        if (node->src[index]) task->sources[index] = *node->src[index], task->node.src[index] = &task->sources[index];
+    return task;
+}
 
 static void get_later(ggml_backend_t backend, const struct ggml_tensor *tensor, void *data, size_t offset, size_t size) {
-    struct delivery **last = &deliveries;
-    while (*last) last = &(*last)->next;
-    *last = malloc(sizeof **last + size);
-    **last = (struct delivery){NULL, backend, data, size};
-    memcpy((*last)->data, (const char *)tensor->data + offset, size);
-    memset(data, 0xFF, size);
+    struct task *task = queue(backend, tensor);
+    task->destination = memset(data, 0xFF, size), task->offset = offset, task->size = size;
 }
-
-static void synchronize(ggml_backend_t backend) {
-    for (struct delivery **place = &deliveries, *each; (each = *place);) {
-        if (each->backend != backend) {
-            place = &each->next;
-            continue;
-        }
-        memcpy(each->destination, each->data, each->size);
-        *place = each->next;
-        free(each);
-    }
-}
-
-static void adapt(struct ggml_backend_buffer_i *_) {}
 
 static bool is_spoilt(const char *fault, const struct ggml_tensor *node) {
     bool is_product = node->op == GGML_OP_MUL_MAT && node->src[0]->op == GGML_OP_NONE;
@@ -65,6 +59,42 @@ static void spoil(const char *fault, struct ggml_tensor *node) {
     }
 }
 
+static void run(struct task *task) {
+    struct ggml_tensor *node = &task->node;
+    if (task->destination) {
+        memcpy(task->destination, (char *)node->data + task->offset, task->size);
+        return;
+    }
+    if (!strcmp(task->fault, "wrong") && node->op == GGML_OP_ROPE) ((float *)node->op_params)[5] = 2;  // its base
+    compute_on_cpu(task->backend, &(struct ggml_cgraph){.nodes = &node}, 0, 1);
+    if (is_spoilt(task->fault, node)) spoil(task->fault, node);
+    bool is_result = node->op == GGML_OP_ADD || node->flags & GGML_TENSOR_FLAG_OUTPUT;
+    if (!strcmp(task->fault, "nan") && is_result && node->type == GGML_TYPE_F32) *(float *)node->data = NAN;
+}
+
+// Each backend has a queue of its own, like a CUDA stream. NULL means all.
+static void synchronize(ggml_backend_t backend) {
+    for (last_task = &tasks; *last_task;) {
+        struct task *task = *last_task;
+        if (backend && task->backend != backend) {
+            last_task = &task->next;
+            continue;
+        }
+        run(task);
+        *last_task = task->next;
+        free(task);
+    }
+}
+
+static void free_when_idle(ggml_backend_buffer_t buffer) {
+    synchronize(NULL);
+    free_at_once(buffer);
+}
+
+static void adapt(struct ggml_backend_buffer_i *calls) {
+    if (calls->free_buffer) free_at_once = calls->free_buffer, calls->free_buffer = free_when_idle;
+}
+
 static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *graph) {
     static int graphs;
     char fault[16] = "";
@@ -81,22 +111,9 @@ static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *grap
         return GGML_STATUS_SUCCESS;
     }
     if (!strcmp(fault, "hang")) pause();
-    for (int index = 0; index < ggml_graph_n_nodes(graph); index++) {
-        struct ggml_tensor *node = ggml_graph_node(graph, index);
-        if (!strcmp(fault, "wrong") && node->op == GGML_OP_ROPE) ((float *)node->op_params)[5] = 2;  // its base
+    for (int index = 0; index < graph->n_nodes; index++) {
+        struct ggml_tensor *node = graph->nodes[index];
+        if (ggml_nelements(node) && !ggml_op_is_empty(node->op)) strcpy(queue(backend, node)->fault, fault);
     }
-    int done = 0;
-    for (int index = 0; index < ggml_graph_n_nodes(graph); index++) {
-        if (!is_spoilt(fault, ggml_graph_node(graph, index))) continue;
-        compute_on_cpu(backend, graph, done, index + 1);
-        spoil(fault, ggml_graph_node(graph, index));
-        done = index + 1;
-    }
-    enum ggml_status status = compute_on_cpu(backend, graph, done, ggml_graph_n_nodes(graph));
-    for (int index = 0; index < ggml_graph_n_nodes(graph) && !strcmp(fault, "nan"); index++) {
-        struct ggml_tensor *node = ggml_graph_node(graph, index);
-        bool is_result = node->op == GGML_OP_ADD || node->flags & GGML_TENSOR_FLAG_OUTPUT;
-        if (is_result && ggml_nelements(node)) *(float *)node->data = NAN;
-    }
-    return status;
+    return GGML_STATUS_SUCCESS;
 }

@@ -32,7 +32,7 @@ def build_backend(source: Path, directory: Path, *options: str) -> Path:
     installed = metadata.distribution(LLAMA_PACKAGE).locate_file("llama_cpp/lib")
     folders = f"-I{Path(__file__).parent}", f"-I{ggml}/include", f"-I{ggml}/src", f"-L{installed}"
     command = required_program("gcc"), "-shared", "-fPIC", *options, source, "-o", library
-    subprocess.run([*command, *folders, "-lggml-base", "-lggml-cpu"], check=True)
+    subprocess.run([*command, *folders, "-lggml-base", "-lggml-cpu", "-lm"], check=True)
     return library
 
 

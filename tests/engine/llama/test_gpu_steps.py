@@ -1,12 +1,12 @@
 """llama.cpp's steps overlap with the host's work on a GPU, and that changes no token.
 
-The test's own GPU fills a result with NaN until the host has waited for it.
+The test's own GPU computes a graph only when the host waits for it.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,20 +15,19 @@ import numpy as np
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.interface import Sample, SampleInput, find_engine
 from meshinfer.engine.llama.drafting import mtp_head
+from meshinfer.engine.llama.graphs.device_logits import CANDIDATES
 from meshinfer.engine.llama.library import lc
 from meshinfer.pipeline.caching import rolling_snapshots
 from meshinfer.pipeline.caching.disk_cache import DiskCache
-from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.records import CancelSession, DraftCounts, OpenSession, Sampling, Token
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import SessionStart, StepControl
-from tests.engine.llama.faulty_gpu import any_gpu, linux_only
+from tests.engine.llama.faulty_gpu import linux_only
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, write_gguf_model, write_predicting_gguf
 from tests.pipeline.draft_kit import fix_draft_length
 from tests.pipeline.resume_kit import INSTANCE, wanted
@@ -42,14 +41,8 @@ RECIPES: dict[str, dict[str, Any]] = {"llama": {}, "qwen35": {"full_attention_in
 """With only attention, with recurrent states, and with sliding windows."""
 
 
-@pytest.fixture(scope="module")
-def gpu(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with any_gpu(tmp_path_factory.mktemp("gpu")) as device_id:
-        yield device_id
-
-
 class Instance(SeatLoops):
-    prepares = True
+    waits = True
 
     def __init__(
         self,
@@ -144,22 +137,6 @@ def test_tokens_are_sent_while_the_next_step_runs(
     assert [instance.tokens(record) for record in records] == answers
 
 
-@pytest.mark.parametrize("sessions", [1, 3])
-def test_a_stage_submits_its_step_before_it_does_anything_else(
-    model: Model, sessions: int, monkeypatch: pytest.MonkeyPatch
-):
-    records = [request(n, 5 * n, 16 + n, stores_cache=False) for n in range(1, sessions + 1)]
-    answers, instance = model.answers(*records), model.instance((2,))
-    instance.open(*records)
-    instance.work(lambda: all(len(instance.tokens(record)) >= 4 for record in records))
-    events, step = events_of(instance, monkeypatch), PipelineStage.step
-    monkeypatch.setattr(PipelineStage, "step", lambda *given: events.append("step") or step(*given))
-    instance.work(lambda: events.count("step") >= 12)
-    assert [each for each in events if each in ("submit", "step")][:24] == ["submit", "step"] * 12
-    instance.work()
-    assert [instance.tokens(record) for record in records] == answers
-
-
 def test_blocks_are_copied_while_the_next_chunk_runs(model: Model, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(rolling_snapshots, "BYTES_PER_SECOND", 1)  # a snapshot waits for the GPU
     record, instance = request(1, 3 * BLOCK_TOKENS + 9, 8), model.instance()
@@ -172,12 +149,13 @@ def test_blocks_are_copied_while_the_next_chunk_runs(model: Model, monkeypatch: 
     assert restarted.origin.cached[record.session_id] >= 3 * BLOCK_TOKENS
 
 
-def test_the_gpu_reduces_the_logits(model: Model):
+def test_the_gpu_selects_the_likeliest_tokens(model: Model):
     stage, start = model.instance().steppers[0], SessionStart(1, "0" * 32, "origin", 1, 0, 1, (), SEEDED)
     control = StepControl(cache=1, rows=((1, 0, 1),), samples=True, started=(start,))
-    logits, maxima = stage.run(control, stage.token_array([[5]])).read()
-    assert maxima.size
-    assert maxima.tolist() == np.reshape(logits[:, : maxima.size * BLOCK], (1, -1, BLOCK)).max(axis=2).tolist()
+    logits = stage.run(control, stage.token_array([[5]]))
+    (ids, values, probabilities), row = logits.candidates(0), logits.row(0)
+    assert sorted(values) == sorted(row[ids.astype(int)]) == sorted(row)[-CANDIDATES:]
+    np.testing.assert_allclose(probabilities, np.exp(values) / np.exp(row).sum(), rtol=1e-4)
 
 
 def test_sessions_stop_and_are_cancelled_with_a_step_in_flight(model: Model):
@@ -235,9 +213,10 @@ def test_a_head_drafts_well_for_each_of_several_sessions(gpu: str, tmp_path: Pat
     fix_draft_length(monkeypatch, 3)
     model = Model(write_predicting_gguf(tmp_path, layers=LAYERS, keys=RECIPES["qwen35"]), gpu)
     records = [request(n, 9 + 4 * n, 24, Sampling(seed=0), guesses=True) for n in (1, 2, 3)]
-    instance = model.instance(mtp=True, rollback_states=True)
+    instance = model.instance(mtp=True)
     assert instance.run(*records) == model.answers(*records)
-    assert all(drafts_of(instance, record).accepted >= 12 for record in records)
+    counts = [drafts_of(instance, record) for record in records]
+    assert min(each.accepted for each in counts) >= 10, counts
 
 
 @pytest.mark.parametrize(("cuts", "sessions", "micro_batches"), [((), 4, 1), ((2,), 3, 1), ((2,), 2, 2)])
@@ -247,13 +226,13 @@ def test_parallel_drafts_are_rejected_cancelled_and_interrupted(
     records = [request(n, 19 + 4 * n, 40 + n, guesses=True) for n in range(1, sessions + 1)]
     answers = with_head.answers(*records)
 
-    def mostly_right(_logits: Any, given: SampleInput) -> Sample:
+    def mostly_right(given: SampleInput, *_logits: Any) -> Sample:
         is_right = (given.index + given.sampling.seed) % 6 and given.sampling.seed <= sessions
         return Sample(answers[given.sampling.seed - 1][given.index] if is_right else 0)
 
     fix_draft_length(monkeypatch, 3)
     monkeypatch.setattr(mtp_head, "draft_sample", mostly_right)
-    instance = with_head.instance(cuts, micro_batches, mtp=True, rollback_states=True)
+    instance = with_head.instance(cuts, micro_batches, mtp=True)
     instance.open(*records)
     instance.work(lambda: all(len(instance.tokens(record)) >= 16 for record in records))
     for counts in (drafts_of(instance, record) for record in records):

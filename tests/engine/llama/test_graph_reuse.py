@@ -10,22 +10,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from meshinfer.base.ids import ModelId, SessionId
+from meshinfer.base.ids import SessionId
 from meshinfer.engine.llama.graphs.graph_cut import GraphHook
+from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.loading.cuts import legal_cuts
-from meshinfer.extras.simulator.cards import node_card
 from meshinfer.models.formats.gguf import read_header
-from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
-from meshinfer.planning.capacity.offload_memory import OffloadNeeds
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.topology.engines import LLAMA_ENGINE, profile_of
-from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.steps import CacheOperation, SessionStart, StepControl
 from tests import slow_except
+from tests.engine.llama.faulty_gpu import linux_only
 from tests.engine.llama.stage_kit import write_gguf_model, write_predicting_gguf
 from tests.engine.llama.test_stage import conversations, prompt_of
 from tests.engine.llama.tiny_recipes import RECIPES
 from tests.engine.test_conformance import GREEDY, PROMPT, SUBJECTS, WITH_STATE, Model, Pipeline, llama_subject, wanted
-from tests.pipeline.draft_kit import fix_draft_length
+from tests.pipeline.draft_kit import fix_draft_length, look_up
 
 
 @pytest.fixture
@@ -40,17 +39,6 @@ def built(monkeypatch: pytest.MonkeyPatch) -> Counter[int]:
     return counts
 
 
-@pytest.fixture
-def as_on_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Offload, "uses_only_gpus", lambda *_: True, raising=False)  # pyright: ignore[reportUnknownLambdaType]
-
-
-def with_rollback_states(model: Model, cuts: tuple[int, ...], **options: Any) -> Pipeline:
-    pipeline = Pipeline(model, cuts, **options)
-    pipeline.rebind(rollback_states=True)
-    return pipeline
-
-
 def guess(monkeypatch: pytest.MonkeyPatch, texts: list[list[int]], lengths: list[int]) -> None:
     """Draft one of these `lengths` in every step, of which any number is right."""
     chance = random.Random(0)
@@ -60,8 +48,7 @@ def guess(monkeypatch: pytest.MonkeyPatch, texts: list[list[int]], lengths: list
         text = next(text for text in texts if text[:known] == list(lookup.tokens))
         return [*text[known : known + chance.randint(0, length)], *[0] * length][:length]
 
-    monkeypatch.setattr(PromptLookup, "guess", draft)
-    monkeypatch.setattr(LookupBudget, "most_tokens", max(lengths))
+    look_up(monkeypatch, draft)
 
 
 class Steps:
@@ -85,7 +72,7 @@ class Steps:
         results: Any = ()
         for stage in self.stages:
             results = stage.run(control, stage.token_array([tokens] * len(sessions)), results)
-        return None if new else results.copy()
+        return None if new else np.array(results)
 
 
 @pytest.mark.parametrize("cuts", [(), (2, 4)])
@@ -103,36 +90,39 @@ def test_alternating_sessions_share_a_graph(recipe: str, cuts: tuple[int, ...], 
     assert list(built.values()) == [1] * len(steps.stages)
 
 
-@pytest.mark.usefixtures("as_on_gpus")
+@pytest.mark.gpu
+@linux_only
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("recipe", slow_except(sorted(profile_of(LLAMA_ENGINE).rolling_back), ["qwen35"]))
 def test_drafts_of_a_hybrid_model_share_a_graph(
-    recipe: str, is_split: bool, tmp_path: Path, built: Counter[int], monkeypatch: pytest.MonkeyPatch
+    recipe: str, is_split: bool, gpu: str, tmp_path: Path, built: Counter[int], monkeypatch: pytest.MonkeyPatch
 ):
     model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path), RECIPES[recipe].layers)
     cuts = tuple(legal_cuts(read_header(tmp_path / "model.gguf")))[:is_split]
-    pipeline, expected = with_rollback_states(model, cuts), model.greedy(PROMPT, 100)
-    guess(monkeypatch, [[*PROMPT, *expected]], [1, 2, 3])
+    pipeline, expected = Pipeline(model, cuts, gpu=gpu), model.greedy(PROMPT, 100)
+    guess(monkeypatch, [[*PROMPT, *expected]], [3])
     pipeline.run(wanted(1, PROMPT, 100, GREEDY), until=lambda: any(step.has_draft_tokens for step in pipeline.steps))
     built.clear()
     pipeline.steps.clear()
     assert pipeline.finish() == [expected]
-    assert max(built.values()) <= 0.1 * sum(step.has_draft_tokens for step in pipeline.steps)
+    assert (built, sum(step.has_draft_tokens for step in pipeline.steps) > 20) == ({}, True)
 
 
-@pytest.mark.usefixtures("as_on_gpus")
-def test_an_mtp_head_drafts_the_same_text_through_a_failover(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.gpu
+@linux_only
+def test_an_mtp_head_drafts_the_same_text_through_a_failover(gpu: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     model = Model(SUBJECTS["llama"], write_predicting_gguf(tmp_path, keys={"full_attention_interval": 2}), 5)
-    pipeline, expected = with_rollback_states(model, (2,), mtp=True), model.greedy(PROMPT, 30)
+    pipeline, expected = Pipeline(model, (2,), mtp=True, gpu=gpu), model.greedy(PROMPT, 30)
     fix_draft_length(monkeypatch, 3)
     pipeline.run(wanted(1, PROMPT, 30, GREEDY), until=lambda: sum(step.samples for step in pipeline.steps) > 3)
     assert pipeline.fail_over(0) == [expected]
     assert sum(step.samples for step in pipeline.steps) < 20
 
 
-@pytest.mark.usefixtures("as_on_gpus")
+@pytest.mark.gpu
+@linux_only
 @pytest.mark.parametrize("recipe", slow_except(sorted(profile_of(LLAMA_ENGINE).rolling_back), ["qwen35"]))
-def test_kept_states_give_the_logits_and_blocks_of_plain_steps(recipe: str, tmp_path: Path):
+def test_replayed_states_give_the_logits_and_blocks_of_plain_steps(recipe: str, gpu: str, tmp_path: Path):
     """Short and long drafts follow each other. In the end, a batch of new sessions runs before a verdict."""
     model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path), RECIPES[recipe].layers)
 
@@ -150,43 +140,36 @@ def test_kept_states_give_the_logits_and_blocks_of_plain_steps(recipe: str, tmp_
         assert block
         return [*found, steps.run([2], [7]), [*map(bytes, block)]]
 
-    *logits, block = results(with_rollback_states(model, (), chunk=64), [3, 1, 9, 0, 0, 1, 4, 2])
-    *expected, plain_block = results(Pipeline(model, (), chunk=64), [0] * 8)
+    *logits, block = results(Pipeline(model, (), chunk=64, gpu=gpu), [3, 1, 29, 0, 0, 1, 4, 2])
+    *expected, plain_block = results(Pipeline(model, (), chunk=64, gpu=gpu), [0] * 8)
     np.testing.assert_allclose(np.concatenate(logits), np.concatenate(expected), atol=1e-3)
     for payload, plain in zip(block, plain_block, strict=True):
         np.testing.assert_allclose(np.frombuffer(payload, np.float32), np.frombuffer(plain, np.float32), atol=1e-3)
 
 
-@pytest.mark.usefixtures("as_on_gpus")
-def test_kept_states_take_the_memory_that_is_planned(tmp_path: Path):
-    model = Model(WITH_STATE["llama"], WITH_STATE["llama"].write_model(tmp_path))
-    card, _ = model.subject.make().describe(tmp_path, ModelId("tiny/model"))
-    on_gpu = Offload((DeviceLayers("CUDA0", model.layers),))
-    planned = [
-        OffloadNeeds("llama", card, 128, 4, 8, "f32", 4, tokens)
-        .by_device(0, model.layers, on_gpu, node_card("a"))[-1][1]
-        .total
-        for tokens in (0, 3)
-    ]
-    taken = [each.stages[0].read_memory().active for each in (Pipeline(model, ()), with_rollback_states(model, ()))]
-    assert 0.7 < (taken[1] - taken[0]) / (planned[1] - planned[0]) < 1.1
-
-
-def test_a_cpu_keeps_no_further_states(tmp_path: Path):
-    model = Model(WITH_STATE["llama"], WITH_STATE["llama"].write_model(tmp_path))
-    plain, offered = Pipeline(model, ()), with_rollback_states(model, ())
-    assert offered.stages[0].read_memory().active == plain.stages[0].read_memory().active
+@pytest.mark.gpu
+@linux_only
+@pytest.mark.parametrize("recipe", slow_except(sorted(profile_of(LLAMA_ENGINE).rolling_back), ["qwen35"]))
+def test_a_rejection_computes_no_layer_again(recipe: str, gpu: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    model = Model(llama_subject(recipe), write_gguf_model(recipe, tmp_path), RECIPES[recipe].layers)
+    steps, batches, decode = Steps(Pipeline(model, (), chunk=64, gpu=gpu)), list[int](), lc.llama_decode
+    steps.run([1], PROMPT)
+    steps.run([1], PROMPT[:20])
+    monkeypatch.setattr(lc, "llama_decode", lambda own, batch: batches.append(batch.n_tokens) or decode(own, batch))
+    steps.run([1], [5, 6], rejected=9)
+    assert batches == [2]
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("as_on_gpus")
+@pytest.mark.gpu
+@linux_only
 @pytest.mark.parametrize("seed", range(4))
-def test_conversations_with_kept_states_get_the_right_tokens(
-    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_conversations_with_replayed_states_get_the_right_tokens(
+    seed: int, gpu: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     model, rounds = Model(WITH_STATE["llama"], WITH_STATE["llama"].write_model(tmp_path)), conversations(seed)
     answers = {each.session_id: model.greedy(each.token_ids, 14) for records in rounds for each in records}
     guess(monkeypatch, [[*each.token_ids, *answers[each.session_id]] for one in rounds for each in one], [1, 2, 3, 8])
-    pipeline = with_rollback_states(model, (2,), context=64)
+    pipeline = Pipeline(model, (2,), context=64, gpu=gpu)
     for records in rounds:
         assert pipeline.run(*records) == [answers[each.session_id][: each.max_new_tokens] for each in records]

@@ -20,10 +20,11 @@ from meshinfer.engine.llama.graphs.graph_cut import drop_nodes
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.loading.cuts import layer_count, legal_cuts
 from meshinfer.models.formats.filenames import MTP_HEAD
-from meshinfer.models.formats.gguf import read_header
+from meshinfer.models.formats.gguf import GgufHeader, read_header
 from meshinfer.models.formats.gguf_mtp import HEAD_TENSORS, gguf_head_card
 from meshinfer.wire.records import Sampling
 from tests import slow_except
+from tests.engine.llama.faulty_gpu import linux_only
 from tests.engine.llama.mtp_kit import complete_deepseek_head, separate_head, write_predicting_qwen4
 from tests.engine.llama.stage_kit import write_gguf_model, write_predicting_gguf
 from tests.engine.llama.tiny_recipes import KV_HEADS, MTP, RECIPES, VOCABULARY
@@ -103,25 +104,48 @@ def record_drafts(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], np.n
     seen: list[tuple[list[int], np.ndarray]] = []
     add = mtp_head._Draft.add
 
-    def record(draft: Any, logits: np.ndarray, output: np.ndarray) -> None:
-        seen.append(([*draft.request.tokens(), *(each.token_id for each in draft.samples)], logits.copy()))
+    def record(draft: Any, logits: Any, output: np.ndarray) -> None:
+        seen.append(([*draft.request.tokens(), *(each.token_id for each in draft.samples)], logits.row(0).copy()))
         add(draft, logits, output)
 
     monkeypatch.setattr(mtp_head._Draft, "add", record)
     return seen
 
 
-@pytest.mark.parametrize("case", slow_except(list(CASES), ["qwen35moe", "qwen4exp separate"]))
-def test_a_last_stage_drafts_as_the_whole_model_does(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def model_of(case: str, directory: Path) -> tuple[Model, GgufHeader, Sequence[int]]:
     recipe, options = CASES[case]
-    file = write_gguf_model(recipe, tmp_path, **options) / "model.gguf"
+    file = write_gguf_model(recipe, directory, **options) / "model.gguf"
     if case.startswith("deepseek4"):
         complete_deepseek_head(file)
     if case.endswith("separate"):
-        separate_head(file, tmp_path / MTP_HEAD)
+        separate_head(file, directory / MTP_HEAD)
     header = read_header(file)
-    model, seen = Model(SUBJECTS["llama"], tmp_path, layer_count(header)), record_drafts(monkeypatch)
     prompt = PROMPT[:3] if "dsa" in recipe or "32" in recipe else PROMPT  # random indexers have ties in longer texts
+    return Model(SUBJECTS["llama"], directory, layer_count(header)), header, prompt
+
+
+@pytest.mark.gpu
+@linux_only
+@pytest.mark.parametrize("case", slow_except(list(HEAD_TENSORS), ["qwen35moe", "glm4moe"]))
+def test_a_gpu_drafts_for_two_sessions_as_the_cpu_does_for_each(
+    case: str, gpu: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    (model, _, prompt), seen = model_of(case, tmp_path), record_drafts(monkeypatch)
+    prompt = prompt[:3] if case == "glm5-next" else prompt  # its indexer breaks ties by cell
+    records = [wanted(number, [*prompt[:-1], 5 + number], 8, GREEDY) for number in (1, 2)]
+    for record in records:
+        Pipeline(model, (), mtp=True).run(record)
+    on_cpu = {tuple(text): logits for text, logits in seen}
+    seen.clear()
+    Pipeline(model, (), mtp=True, gpu=gpu).run(*records)
+    pairs = [(logits, on_cpu[tuple(text)]) for text, logits in seen if tuple(text) in on_cpu]
+    assert len(pairs) >= 3 * DRAFTS
+    np.testing.assert_allclose(*zip(*pairs, strict=True), atol=0.03)
+
+
+@pytest.mark.parametrize("case", slow_except(list(CASES), ["qwen35moe", "qwen4exp separate"]))
+def test_a_last_stage_drafts_as_the_whole_model_does(case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (model, header, prompt), seen = model_of(case, tmp_path), record_drafts(monkeypatch)
     expected = model.greedy(prompt, 8)
     for cuts in [(), *((cut,) for cut in legal_cuts(header))]:
         seen.clear()

@@ -16,7 +16,7 @@ from meshinfer.base.units import MIB
 from meshinfer.engine.llama import stage as llama_stage
 from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import load_range
-from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.planning.capacity.offload_memory import ARITHMETIC, OffloadNeeds
 from meshinfer.topology.placement import NO_OFFLOAD
 from meshinfer.wire.records import OpenSession, PromptOutline
@@ -25,6 +25,7 @@ from tests import slow_except
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.tiny_recipes import RECIPES
 from tests.engine.test_conformance import GREEDY, PROMPT, SUBJECTS, WITH_STATE, Model, Pipeline, llama_subject, wanted
+from tests.pipeline.draft_kit import look_up
 
 KINDS = {"dense": SUBJECTS["llama"], "window": WITH_STATE["llama-window"], "state": WITH_STATE["llama"]}
 
@@ -52,8 +53,7 @@ def guess_partly_right(monkeypatch: pytest.MonkeyPatch, texts: list[list[int]]) 
         text = next(text for text in texts if text[:known] == list(lookup.tokens))
         return [*text[known : known + known % 3], *[0] * 8][:8]
 
-    monkeypatch.setattr(PromptLookup, "guess", guess)
-    monkeypatch.setattr(LookupBudget, "most_tokens", 8)
+    look_up(monkeypatch, guess)
 
 
 def cached(pipeline: Pipeline) -> list[int]:

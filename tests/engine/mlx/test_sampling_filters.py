@@ -17,6 +17,7 @@ from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.engine.sampling_filters import weigh, with_dry_penalty
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import Sampling
+from tests.pipeline.draft_kit import look_up
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
 
 
@@ -82,7 +83,7 @@ def test_failover_and_speculative_decoding_keep_the_text(monkeypatch: pytest.Mon
     def guess(_: PromptLookup) -> list[int]:
         return [1, 2, 3]
 
-    monkeypatch.setattr(PromptLookup, "guess", guess)
+    look_up(monkeypatch, guess)
     assert FragilePipeline("llama", [Loss(20, 2, 3)]).run([record]) == expected
     assert FragilePipeline("llama").run([replace(record, sampling=replace(sampling, dry_multiplier=0.0))]) != expected
 

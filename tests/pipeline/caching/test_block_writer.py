@@ -17,12 +17,12 @@ from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.block_writer import REST_SECONDS, RETRY_SECONDS, BlockWriter
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.pipeline.caching.rolling_snapshots import BYTES_PER_SECOND, RollingSnapshots
-from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.prefix_cache.blocks import BlockNames, KvBlock
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.wire.records import OpenSession
 from meshinfer.wire.steps import SessionStart, StepControl
 from tests.engine.test_conformance import SUBJECTS, WITH_STATE, Model, Pipeline, exact_greedy
+from tests.pipeline.draft_kit import look_up
 from tests.pipeline.pipeline_kit import GREEDY
 from tests.pipeline.resume_kit import wanted
 
@@ -158,7 +158,7 @@ def test_stored_blocks_are_not_written_again():
 @pytest.mark.parametrize("is_recurrent", [False, True])
 @pytest.mark.parametrize("speculates", [False, True])
 def test_at_most_a_block_and_a_step_are_unsaved(monkeypatch: Any, speculates: bool, is_recurrent: bool):
-    monkeypatch.setattr(PromptLookup, "guess", lambda self: [*TEXT[len(self.tokens) :][:2], 0, 0])
+    look_up(monkeypatch, lambda self: [*TEXT[len(self.tokens) :][:2], 0, 0])
     disk = Disk()
     pipeline = Writing(disk, is_recurrent=is_recurrent)
     pipeline.run(asked(1, 390, guesses=speculates), until=lambda: pipeline.emitted() >= 380)

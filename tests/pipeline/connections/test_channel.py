@@ -182,3 +182,27 @@ def test_a_full_lane_blocks_only_its_own_readers(pair: Pair):
         assert mailbox.take(PATIENCE) == mail
     held.join(PATIENCE)
     assert not held.is_alive()
+
+
+def test_the_engine_thread_takes_over_the_socket_and_gives_it_back(pair: Pair, monkeypatch: pytest.MonkeyPatch):
+    """The loan outlasts the test, so a frame that neither thread reads would never arrive."""
+    monkeypatch.setattr("meshinfer.pipeline.connections.channel.LENT_SECONDS", 100 * PATIENCE)
+    out, mailbox, readers = started("activations", pair.mine, dialled=True, seen=Seen()), Mailbox(), list[str]()
+    channel = Channel("activations", 0, "peer", pair.theirs, dialled=False)
+
+    def deliver(frame: Frame) -> None:
+        readers.append(threading.current_thread().name)
+        mailbox.put(Arrived(channel, frame))
+
+    channel.start(1 << 24, deliver, lambda _: None)
+    several_records = Tensor(TensorSpec("float32", (20_000,)), memoryview(bytes(80_000)))
+    for number in range(40):
+        mailbox.read_directly(channel if 0 < number < 39 else None)
+        assert mailbox.take(0.001) is None
+        out.send(frame := Frame(FrameKind.STEP, 1, number, b"c", (several_records,)))
+        assert mailbox.take(PATIENCE) == Arrived(channel, frame)
+    assert (readers[0], readers[38], readers[39]) == ("activations reads", "MainThread", "activations reads")
+
+    mailbox.read_directly(channel)
+    threading.Timer(0.05, mailbox.put, [news := OriginGone("origin")]).start()
+    assert mailbox.take(100 * PATIENCE) == news

@@ -9,6 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from meshinfer.pipeline.speculation.draft_length import FIRST_PAUSE_TOKENS, MOST_DRAFTED, DraftLength
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy, Proposal
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.pipeline.speculation.step_times import LEAST_MEASURED, StepTimes
 
 
@@ -20,7 +22,7 @@ def speedup(
     acceptance: float, each: float, cost: Callable[[int], float], answer_tokens: int, seed: int, fixed: int = 0
 ) -> float:
     """Of 1,000 tokens. `each` draft token and a step's `cost` are in plain steps. The first draft compiles kernels."""
-    length, rng = DraftLength(times := StepTimes(), fixed), random.Random(seed)
+    length, rng = DraftLength(policy := DraftPolicy(), fixed), random.Random(seed)
     tokens, steps, compiling = 0, 0.0, 2.0
     while tokens < 1000:
         length.begin()
@@ -34,7 +36,7 @@ def speedup(
                 length.drafted(count, plain * each * count + compiling)
                 length.checked(count, accepted)
                 seconds, compiling = seconds + compiling, 0.0
-            times.observe(count, seconds, after_rollback=is_rejected)
+            policy.times.observe(count, seconds, after_rollback=is_rejected)
             position, steps, is_rejected = position + 1 + accepted, steps + cost(count) + each * count, accepted < count
         tokens += position
     return tokens / steps
@@ -58,7 +60,7 @@ def test_speed(acceptance: float, each: float, cost: Callable[[int], float], lea
 
 
 def test_drafts_begin_when_steps_were_measured():
-    length = DraftLength(times := StepTimes())
+    length, times = DraftLength(policy := DraftPolicy()), policy.times
     for _ in range(LEAST_MEASURED):
         assert length.next(10) == 0
         assert not length.is_paused(10)
@@ -73,7 +75,7 @@ def test_slow_steps_after_a_draft_count_as_its_cost():
     times = StepTimes()
     for count, seconds in (*[(0, 1.0)] * 6, (2, 2.0), (0, 1.8), (0, 2.2), (0, 1.0)) * 10:
         times.observe(count, seconds, after_rollback=False)
-    assert times.switching_cost == pytest.approx(2.0, rel=0.25)
+    assert times.return_cost == pytest.approx(2.0, rel=0.25)
 
 
 def test_a_longer_context_does_not_count_as_a_cost_of_drafts():
@@ -87,7 +89,7 @@ def test_a_longer_context_does_not_count_as_a_cost_of_drafts():
 
 @pytest.mark.parametrize("lookup_runs", [False, True])
 def test_a_pause_resets_the_shared_costs_unless_prompt_lookup_measures_them(lookup_runs: bool):
-    length = DraftLength(times := StepTimes())
+    length, times = DraftLength(policy := DraftPolicy()), policy.times
     for count in (0, 0, 0, 0, 1, 1) * 8:
         times.observe(count, 1.0 + 2 * count, after_rollback=False)
     assert (length.next(0), length.is_pausing) == (0, True)
@@ -97,38 +99,39 @@ def test_a_pause_resets_the_shared_costs_unless_prompt_lookup_measures_them(look
 
 
 def warmed_up(
-    cost: Callable[[int], float], acceptance: float, confidence: float | None = None, times: StepTimes | None = None
+    cost: Callable[[int], float], acceptance: float, confidence: float = 0.6, policy: DraftPolicy | None = None
 ) -> DraftLength:
-    length, rng = DraftLength(times := times or StepTimes()), random.Random(0)
+    length, rng = DraftLength(policy := policy or DraftPolicy()), random.Random(0)
     for step in range(300):
         count = step % 4
-        times.observe(count, cost(count), after_rollback=False)
+        policy.times.observe(count, cost(count), after_rollback=False)
         if count:
             length.drafted(count, 0.1 * count)
             accepted = next((n for n in range(count) if rng.random() >= acceptance), count)
-            length.checked(count, accepted, [] if confidence is None else [confidence] * count)
+            length.checked(count, accepted)
+            draft = policy.choose(PromptLookup([0]), Proposal([1] * count, [confidence] * count), is_shared=False)
+            policy.learn(draft, [*[1] * accepted, 2])
     return length
 
 
+def verified(policy: DraftPolicy, confidences: list[float]) -> int:
+    return len(policy.choose(PromptLookup([0]), Proposal([1] * len(confidences), confidences), is_shared=False).tokens)
+
+
 def test_a_draft_ends_where_its_confidence_falls():
-    length = warmed_up(lambda count: 1 + 0.2 * count, 0.7, 0.6)
+    length = warmed_up(lambda count: 1 + 0.2 * count, 0.7, 0.6, policy := DraftPolicy())
     assert length.limit(2, stops_early=True) == MOST_DRAFTED
     assert length.limit(2, stops_early=False) == 3
     assert length.goes_on([0.99, 0.99])
     assert not length.goes_on([0.99, 0.1])
-    assert length.worth_verifying([0.99, 0.99, 0.1, 0.99]) in {2, 3}
-    assert length.worth_verifying([0.99, 0.3, 0.1, 0.99]) <= 2
-    assert length.worth_verifying([0.01, 0.01]) == 1
+    assert verified(policy, [0.99, 0.99, 0.1, 0.99]) in {2, 3}
+    assert verified(policy, [0.99, 0.3, 0.1, 0.99]) <= 2
 
 
 def test_a_drafter_that_is_right_despite_low_confidence_gets_long_drafts():
-    length = warmed_up(dense, 0.97, 0.05)
+    length = warmed_up(dense, 0.97, 0.05, policy := DraftPolicy())
     assert length.goes_on([0.05] * 2)
-    assert length.worth_verifying([0.05] * 3) == 3
-
-
-def test_without_confidences_the_length_is_fixed():
-    assert warmed_up(dense, 0.7).limit(2, stops_early=True) == 2
+    assert verified(policy, [0.05] * 3) == 3
 
 
 def test_a_small_gain_is_enough_to_continue():
@@ -138,7 +141,7 @@ def test_a_small_gain_is_enough_to_continue():
 
 
 def test_a_pause_after_a_busy_moment_is_not_repeated():
-    length = warmed_up(dense, 0.7, times=(times := StepTimes()))
+    length, times = warmed_up(dense, 0.7, policy=(policy := DraftPolicy())), policy.times
     for _ in range(40):  # only speculative steps have met the load
         times.observe(0, 1.0, after_rollback=False)
         times.observe(1, 3.0, after_rollback=False)

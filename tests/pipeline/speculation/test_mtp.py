@@ -18,9 +18,9 @@ from meshinfer.engine.interface import find_engine
 from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import FIRST_PAUSE_TOKENS
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy
 from meshinfer.pipeline.speculation.mtp import HeadDrafting
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
-from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.topology.placement import DIRECT, Placement, Seat
 from meshinfer.wire.records import DraftCounts, Sampling, Token
 from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
@@ -176,16 +176,16 @@ def test_an_epoch_without_the_head_frees_it(models: Models):
 
 def asked_for(steps: int, *, accepts: bool, draft_seconds: float) -> list[int]:
     """The numbers of draft tokens that a first stage wants, if a step takes 0.1 s and each further token 0.01 s."""
-    drafting, position = HeadDrafting(VOCABULARY, times := StepTimes()), 10
+    drafting, position = HeadDrafting(VOCABULARY, policy := DraftPolicy()), 10
     numbers: list[int] = []
     for _ in range(steps):
-        count = len(drafting.guess(1, session([0], 1), ()))
+        count = sum(len(each.tokens) for each in drafting.proposed([1]))
         control = drafting.prepare(StepControl(cache=1, rows=((1, position, 1 + count),), samples=True), position + 1)
         tokens = (SampledToken(1, 0),) * (1 + count * accepts)
         seconds = control.wanted_drafts * draft_seconds
         drafted, confidences = (0,) * control.wanted_drafts, (0.95,) * control.wanted_drafts
         answer = StepAnswer(tokens, drafts=(HeadDraft(1, drafted, confidences),) * bool(drafted), draft_seconds=seconds)
-        times.observe(count, 0.1 + 0.01 * count, after_rollback=False)
+        policy.times.observe(count, 0.1 + 0.01 * count, after_rollback=False)
         drafting.verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
         position += len(tokens)
         numbers.append(control.wanted_drafts)
@@ -203,7 +203,7 @@ def test_invalid_draft_tokens_are_refused(drafted: tuple[int, ...]):
     control = StepControl(cache=1, rows=((1, 5, 1),), samples=True, feeds_head=True, wanted_drafts=2)
     answer = StepAnswer((SampledToken(1, 0),), drafts=(HeadDraft(1, drafted, ()),))
     with pytest.raises(ProtocolError, match="confidences" if drafted == (1,) else "draft tokens"):
-        HeadDrafting(VOCABULARY, StepTimes()).verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
+        HeadDrafting(VOCABULARY, DraftPolicy()).verified(PendingStep(1, control, 0.0, 0.0, 0.0), answer, None)
 
 
 @pytest.mark.usefixtures("three_drafts")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import random
 import re
 from collections.abc import Sequence
 
@@ -11,10 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.pipeline.scheduling.batching import MicroBatches
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.pipeline.speculation.step_times import MOST_GUESSED
-from meshinfer.wire.records import DraftCounts
 from scripts.bench.speculative_decoding import tokens_per_step
 
 PASSAGE = list(range(10, 90))
@@ -27,14 +24,11 @@ def test_the_longest_suffix_wins_over_a_later_match():
     assert lookup.guess()[:3] == PASSAGE[12:15]
 
 
-def test_drafts_grow_with_the_match_and_end_with_it():
-    lookup, lengths = PromptLookup([*PASSAGE, 1, 2]), []
+def test_a_passage_is_offered_until_the_match_ends():
+    lookup = PromptLookup([*PASSAGE, 1, 2])
     for place in range(40):
         lookup.extend([PASSAGE[place]])
-        lengths.append(len(draft := lookup.guess()))
-        assert draft == PASSAGE[place + 1 :][: len(draft)]
-    assert lengths == sorted(lengths)
-    assert (lengths[0], lengths[-1]) == (0, MOST_GUESSED)
+        assert (lookup.guess(), lookup.matched) == (PASSAGE[place + 1 :][: MOST_GUESSED + 2], place + 1)
     lookup.extend([5])
     assert lookup.guess() == []
     assert set(PromptLookup([7] * 8).guess()) == {7}
@@ -58,34 +52,10 @@ def test_a_changed_copy_takes_few_steps(prompt: str, answer: str, least: int):
     assert tokens_per_step(encode(prompt), encode(answer)) >= least
 
 
-def test_chance_matches_stop_being_drafted():
-    text = random.Random(1).choices(range(50), k=3000)
-    lookup, drafted = PromptLookup(text[:2000]), []
-    for token_id in text[2000:]:
-        lookup.extend([token_id])
-        drafted.append(len(lookup.guess()))
-    assert sum(drafted[500:]) < 25
-
-
 @given(st.lists(st.sampled_from([[0], [1], [0] * 6, [0, 1] * 4, PASSAGE[:7], PASSAGE[3:12]]), min_size=1))
 def test_any_text_is_followed(pieces: Sequence[list[int]]):
     lookup = PromptLookup(pieces[0])
     for token_id in (each for piece in pieces for each in piece):
         lookup.extend([token_id])
-        assert len(draft := lookup.guess()) <= MOST_GUESSED
+        assert len(draft := lookup.guess()) <= MOST_GUESSED + 2
         assert set(draft) <= set(lookup.tokens)
-
-
-@pytest.mark.parametrize(("matched", "displaces"), [(3, False), (30, True)])
-def test_only_a_likelier_match_displaces_a_models_draft(matched: int, displaces: bool):
-    batches = MicroBatches(1, prompts_at_once=1, guesses=True)
-    batches.insert(1, [*PASSAGE, *PASSAGE[:matched]])
-    batches.prefill(1, 1000)
-    batches.regroup()
-    assert not batches.needs_draft(), "prompt lookup has a draft"
-    assert batches.needs_draft(speedup=1.8) != displaces
-    ((_, *draft),) = batches.decode((1,), 3, () if displaces else [(1, 2)]).tokens
-    assert draft == (PASSAGE[30:32] if displaces else [1, 2])
-    batches.sampled(1, draft[0], 5)
-    assert (batches.looked_up if displaces else batches.drafted) == DraftCounts(2, 1)
-    assert (batches.drafted if displaces else batches.looked_up) == DraftCounts()

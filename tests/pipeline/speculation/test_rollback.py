@@ -15,8 +15,8 @@ from mlx import nn
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.pipeline.speculation.draft_length import DraftLength
-from meshinfer.pipeline.speculation.prompt_lookup import LookupBudget, PromptLookup
-from meshinfer.pipeline.speculation.step_times import StepTimes
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import OpenSession, Sampling
 from meshinfer.wire.runner_control import StepsInFlight
 from meshinfer.wire.steps import CacheOperation, StepControl
@@ -25,7 +25,7 @@ from tests.engine.mlx.every_model import write_weights
 from tests.engine.mlx.gpu_path_kit import Instance
 from tests.engine.mlx.tiny_models import CONFIGS, VOCABULARY, make_model
 from tests.engine.mlx.vlm_models import ROLLED_BACK
-from tests.pipeline.draft_kit import fix_draft_length
+from tests.pipeline.draft_kit import fix_draft_length, look_up
 from tests.pipeline.pipeline_kit import PipelineUnderTest, session
 from tests.pipeline.resume_kit import FragilePipeline, Loss, sharp_model, wanted
 from tests.pipeline.scheduling.test_micro_batches import StaggeredPipeline
@@ -64,8 +64,7 @@ def draft_partly_right(
         right = random.Random(len(known)).randrange(-1, 5)
         return [] if right < 0 else [(token + (n >= right)) % VOCABULARY for n, token in enumerate(following)]
 
-    monkeypatch.setattr(PromptLookup, "guess", guess)
-    monkeypatch.setattr(LookupBudget, "most_tokens", 4)
+    look_up(monkeypatch, guess)
 
 
 def announced(pipeline: FragilePipeline, micro_batches: int = 3) -> FragilePipeline:
@@ -128,7 +127,7 @@ def test_the_next_turn_continues_an_answer_that_stopped_within_a_draft(
     name: str, gpu: bool, monkeypatch: pytest.MonkeyPatch
 ):
     answer = plain(name, *RECORDS)[0]
-    monkeypatch.setattr(PromptLookup, "guess", lambda self: answer[len(self.tokens) - len(LONG.token_ids) :][:6])
+    look_up(monkeypatch, lambda self: answer[len(self.tokens) - len(LONG.token_ids) :][:6])
     instance = Instance(name, [gpu])
     assert instance.run(replace(LONG, max_new_tokens=3)) == [answer[:3]]
     following = wanted(4, [*LONG.token_ids, *answer[:3], 9, 8], 8, SEEDED)
@@ -140,7 +139,7 @@ def test_the_next_turn_continues_an_answer_that_stopped_within_a_draft(
 def test_a_cancelled_session_leaves_no_draft_tokens_in_the_prefix_cache(name: str, monkeypatch: pytest.MonkeyPatch):
     answer = plain(name, *RECORDS)[0]
     wrong = next(token for token in range(VOCABULARY) if token not in answer)
-    monkeypatch.setattr(PromptLookup, "guess", lambda _: [wrong] * 3)
+    look_up(monkeypatch, lambda _: [wrong] * 3)
     instance = Instance(name, [False, False])
     instance.open(LONG)
     instance.work(lambda: len(instance.tokens(LONG)) == 3)
@@ -164,7 +163,7 @@ def test_preempted_sessions_continue_with_the_same_tokens(monkeypatch: pytest.Mo
 
 
 def test_a_rollback_multiplies_with_no_weight_matrix(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(PromptLookup, "guess", lambda _: [1, 2, 3])
+    look_up(monkeypatch, lambda _: [1, 2, 3])
     instance = Instance("qwen3_next", [False])
     instance.open(RECORDS[2])
     instance.work(lambda: bool(instance.tokens(RECORDS[2])))
@@ -204,41 +203,9 @@ def test_a_hybrid_drafts_for_a_hybrid(name: str, gpu: bool, monkeypatch: pytest.
     assert other.run(RECORDS[1]) == [answer]
 
 
-def lookup_speed(acceptance: float, further: float, rollback: float) -> float:
-    """The speed compared with plain decoding, if two steps of three could have two draft tokens. A step takes a second."""
-    budget, rng = LookupBudget(), random.Random(1)
-    tokens, seconds, is_rejected = 0, 0.0, False
-    for step in range(3000):
-        count = min(2, budget.most_tokens) if step % 3 else 0
-        right = next((n for n in range(count) if rng.random() >= acceptance), count)
-        took = 1 + further * count + rollback * is_rejected
-        budget.step_took(count, took, after_rollback=is_rejected)
-        budget.answered(count, right)
-        tokens, seconds, is_rejected = tokens + 1 + right, seconds + took, right < count
-    return tokens / seconds
-
-
-def test_prompt_lookup_pauses_where_it_loses_time():
-    assert lookup_speed(0.0, 0.3, 0.2) > 0.97
-    assert lookup_speed(0.3, 0.0, 1.0) > 0.95, "the rollback counts"
-    assert lookup_speed(0.9, 0.3, 0.2) > 1.4
-
-
-def test_a_long_draft_that_is_rejected_does_not_end_the_copying():
-    budget = LookupBudget()
-    for draft_tokens in (0, 0, 1, 3, 7):
-        budget.step_took(draft_tokens, 1 + 0.5 * draft_tokens, after_rollback=False)
-        budget.answered(draft_tokens, draft_tokens)
-    assert budget.most_tokens > 7
-    budget.answered(budget.most_tokens, 0)
-    for _ in range(25):
-        budget.answered(0, 0)
-    assert budget.most_tokens > 0
-
-
 def test_a_slow_rollback_pauses_the_draft_model():
     def drafts(rollback: float) -> int:
-        length = DraftLength(times := StepTimes())
+        length, times = DraftLength(policy := DraftPolicy()), policy.times
         for draft_tokens, seconds in ((0, 1.0), (0, 1.0), (2, 1.2)):
             times.observe(draft_tokens, seconds, after_rollback=False)
         for is_rolled_back in (True, True, False) * 8:

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from meshinfer.pipeline.scheduling.step_timeout import StepTimeout
-from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.wire.records import OpenSession, Sampling
 from tests import slow_except
 from tests.engine.mlx.tiny_models import VOCABULARY
+from tests.pipeline.draft_kit import look_up
 from tests.pipeline.resume_kit import FragilePipeline, Loss, wanted
 from tests.pipeline.scheduling.test_micro_batches import StaggeredPipeline
 
@@ -36,7 +36,7 @@ def test_guesses_change_no_answer(name: str, sampling: Sampling, monkeypatch: py
     record = wanted(1, prompt, 60, sampling)
     answers = runs(without := FragilePipeline(name), [record])
     # Every token is guessed, mostly wrong.
-    monkeypatch.setattr(PromptLookup, "guess", lambda self: self._tokens[-1:-4:-1])
+    look_up(monkeypatch, lambda self: self.tokens[-1:-4:-1])
     pipeline = FragilePipeline(name)
     assert pipeline.run([record]) == answers
     assert guessed(pipeline)
@@ -56,7 +56,7 @@ def test_repeated_text_takes_fewer_steps():
 def test_sessions_that_join_meanwhile_and_losses(monkeypatch: pytest.MonkeyPatch):
     records = [wanted(n, [(n * k) % VOCABULARY for k in range(20 * n)], 20 + 9 * n, GREEDY) for n in range(1, 7)]
     answers = runs(FragilePipeline("llama"), records)
-    monkeypatch.setattr(PromptLookup, "guess", lambda self: self._tokens[-1:-4:-1])
+    look_up(monkeypatch, lambda self: self.tokens[-1:-4:-1])
     for step in (20, 60, 90):
         pipeline = FragilePipeline("llama", [Loss(step, 1, 2)])
         assert pipeline.run(records) == answers

@@ -148,7 +148,7 @@ def test_a_separate_head_needs_its_model():
             with_draft(other, SEPARATE)
 
 
-@pytest.mark.parametrize(("factor", "engine"), [(0.95, "llama"), (0.5, "mlx")])
+@pytest.mark.parametrize(("factor", "engine"), [(0.95, "llama"), (0.5, "llama"), (0.25, "mlx")])
 def test_mlx_takes_a_gguf_file_with_a_head_only_if_it_is_clearly_faster(factor: float, engine: str):
     card = gguf_model(32, 4096, 14_336)
     card = replace(card, engines=(card.engines[0], replace(card.engines[1], mtp=HEAD)))

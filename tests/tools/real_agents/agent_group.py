@@ -84,6 +84,8 @@ class AgentGroup[M: OneMachine]:
         """How `add` divides a model."""
         self.engines: Sequence[str] = ()
         """The engines that `add` gives the seats, in turn. Empty: that of the planner's choice."""
+        self.gpu = ""
+        """The device of llama.cpp that `add` gives the seats. Empty: the CPU."""
         self.options: Sequence[str] = ("--set", f"node_wait={NODE_WAIT_SECONDS}")
         """Further options of every agent."""
         self.reserve: Sequence[str] | None = None
@@ -245,6 +247,8 @@ class AgentGroup[M: OneMachine]:
             placement["seats"] = [{"node_id": node, "rank": rank, **ranks} for rank, node in enumerate(nodes)]
         for seat, engine in zip(placement["seats"], cycle(self.engines), strict=False):
             seat["engine"] = engine
+            if self.gpu:
+                seat["offload"] = {"gpus": [{"device_id": self.gpu, "layers": seat["end"] - seat["start"]}]}
         if len(self.engines) == 1:
             placement["forced_engine"] = self.engines[0]
         placement |= {"strategy": self.form.strategy, "channel": self.form.channel}

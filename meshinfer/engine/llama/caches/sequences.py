@@ -24,6 +24,7 @@ from meshinfer.engine.llama.caches.state_format import State
 from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.library import failure
 from meshinfer.engine.llama.range_context import ImageBatch, Logits
+from meshinfer.planning.model_card import MTP_SESSIONS, RECORDED_TOKENS
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
@@ -107,8 +108,8 @@ class SequenceTable:
         self._clock = itertools.count(1)
         self._pinned: KvSequence | None = None
         self._pinned_length = 0
-        self.verified: set[KvSequence] = set()
-        """The caches whose latest step, run by `verify`, can still be truncated."""
+        self.verified: dict[KvSequence, range] = {}
+        """The caches whose latest step can still be truncated, oldest first, with its places in the record (`verify`)."""
         self.spilled: StateSnapshot | None = None
         """The state that `pin_window` preserved, if it was moved to RAM to free the spare sequence id.
 
@@ -136,7 +137,7 @@ class SequenceTable:
 
     def prepare_decode(
         self, caches: Sequence[KvSequence], images: ImageBatch | None
-    ) -> Callable[[list[int], Array | None], Array] | None:
+    ) -> Callable[[list[int]], Array] | None:
         """Prepare the next decode step of caches that have just run, as `RangeContext.prepare_decode` does.
 
         None if the pool is full. The scheduler then preempts a session, so this step never comes.
@@ -148,8 +149,8 @@ class SequenceTable:
         if (submit := self.context.prepare_decode(seq_ids, [cache.length for cache in caches], images)) is None:
             return None
 
-        def run(tokens: list[int], hidden: Array | None) -> Array:
-            results = submit(tokens, hidden)
+        def run(tokens: list[int]) -> Array:
+            results = submit(tokens)
             for cache in caches:
                 cache.length += 1
             return results
@@ -157,48 +158,45 @@ class SequenceTable:
         return run
 
     def verify(
-        self, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None, width: int, images: ImageBatch | None
+        self, caches: Sequence[KvSequence], tokens: Array, hidden: Array | None, images: ImageBatch | None
     ) -> Array:
-        """Run a speculative step that `go_back` can truncate, until `confirm`.
+        """Run a speculative step that `go_back` can truncate once. Any other use of a cache confirms its draft tokens.
 
-        The step is padded to `width` tokens, at most one more than `Context.rollback_tokens`. The results include the
-        padding. llama.cpp truncates a step only once, so the padding stays in the context until the draft is verified.
+        So does a lack of room in the record. The scheduler keeps only as many draft tokens in flight as fit.
         """
-        count = tokens.shape[1]
         self.prepare(caches, tokens.size)
-        seq_ids = [cache.seq_id for cache in caches if cache.seq_id is not None]
-        padded = [min(index, count - 1) for index in range(width)]
-        hidden = None if hidden is None else hidden[:, padded]
-        results = self.context.run(seq_ids, [each.length for each in caches], tokens[:, padded], hidden, "all", images)
-        for cache in caches:
+        while (first := self._free_place(tokens.size)) is None:
+            self.confirm([next(iter(self.verified))])
+        seq_ids, count = [cache.seq_id for cache in caches if cache.seq_id is not None], tokens.shape[1]
+        results = self.context.run(seq_ids, [each.length for each in caches], tokens, hidden, "all", images, (), first)
+        for rank, cache in enumerate(sorted(caches, key=lambda cache: cache.seq_id or 0)):
             cache.length += count
-        self.verified.update(caches)
-        self.context.keep_rows_apart(wanted=True)
+            self.verified[cache] = range(first + rank * count, first + (rank + 1) * count)
         return results
 
+    def _free_place(self, tokens: int) -> int | None:
+        for first in range(0, RECORDED_TOKENS - tokens + 1, RECORDED_TOKENS // MTP_SESSIONS):
+            if all(each.stop <= first or first + tokens <= each.start for each in self.verified.values()):
+                return first
+        return None
+
     def confirm(self, caches: Iterable[KvSequence]) -> None:
-        """Make the tokens that `verify` has run final, and remove their padding."""
-        for cache in self.verified.intersection(caches):
-            if self._has_padding(cache):
-                assert cache.seq_id is not None
-                self._cut(cache.seq_id, cache.length, None)
-            self.verified.remove(cache)
-            self.context.keep_rows_apart(wanted=bool(self.verified))
+        """Make the tokens that `verify` has run final."""
+        for cache in [each for each in caches if each in self.verified]:
+            self._commit(cache, cache.length)
 
-    def drop_padding(self, cache: KvSequence) -> None:
-        """Remove the padding that `verify` has left in a cache. The draft tokens of a padded cache are then final."""
-        if cache in self.verified and self._has_padding(cache):
-            self.confirm([cache])
-
-    def _has_padding(self, cache: KvSequence) -> bool:
-        return cache.seq_id is not None and self.context.length(cache.seq_id) > cache.length
+    def _commit(self, cache: KvSequence, length: int) -> None:
+        recorded = self.verified.pop(cache)
+        assert cache.seq_id is not None
+        self.context.commit(cache.seq_id, recorded[: len(recorded) - (cache.length - length)], length)
+        cache.length = length
 
     def prepare(self, caches: Collection[KvSequence], tokens: int) -> None:
         """Load `caches` into the context, and free enough cells for `tokens` more tokens."""
         now = next(self._clock)
+        self.confirm(caches)
         for cache in caches:
             cache.used_at, cache.current = now, None
-            self.drop_padding(cache)
             if cache.seq_id is None:
                 self._load(cache, caches)
         self._require_cells(tokens, caches)
@@ -206,6 +204,8 @@ class SequenceTable:
     def go_back(self, cache: KvSequence, length: int, snapshot: StateSnapshot | None = None) -> None:
         """Truncate a cache to `length`. Recurrent states and sliding windows are restored from `snapshot`, if given."""
         cache.current = None
+        if length and cache in self.verified:
+            self._commit(cache, cache.length if snapshot else length)
         if not length:
             self._release(cache)
             cache.parked = None
@@ -219,6 +219,7 @@ class SequenceTable:
         copy = KvSequence(self, source.length, parked=source.parked, used_at=next(self._clock))
         if source.seq_id is None:
             return copy
+        self.confirm([source])
         # Give the copy its own sliding-window cells, because llama.cpp does not recycle shared cells once they fall out
         # of the window.
         own_cells = min(source.length, self.context.traits.window_tokens)
@@ -262,7 +263,7 @@ class SequenceTable:
         if snapshot := cache.current and cache.current():  # a second copy would stop a GPU for 20 ms
             return snapshot.state, True
         assert cache.seq_id is not None
-        self.drop_padding(cache)
+        self.confirm([cache])
         return self.context.save(cache.seq_id, only_state=True), True
 
     def append(self, cache: KvSequence, state: State, length: int) -> None:
@@ -427,6 +428,7 @@ class SequenceTable:
         cache.seq_id, self._holders[seq_id] = seq_id, weakref.ref(cache)
 
     def _release(self, cache: KvSequence) -> None:
+        self.verified.pop(cache, None)
         if cache.seq_id is not None:
             self.context.remove(cache.seq_id)
             del self._holders[cache.seq_id]

@@ -15,12 +15,14 @@ import numpy as np
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.context import logged_buffer_bytes, step_threads
 from meshinfer.engine.llama.ggml import GgmlTensor
+from meshinfer.engine.llama.graphs.device_logits import DeviceLogits
 from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphHook, drop_nodes
+from meshinfer.engine.llama.graphs.kept_graph import KeptGraph
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
 from meshinfer.engine.llama.loading.slice_file import read_stored
-from meshinfer.engine.llama.pending_array import Floats
-from meshinfer.engine.llama.range_context import TokenBatch
+from meshinfer.engine.llama.pending_array import BatchLogits, Floats, PendingLogits
+from meshinfer.engine.llama.token_batch import TokenBatch
 from meshinfer.models.formats.gguf import GgufTensor
 from meshinfer.models.formats.gguf_mtp import own_mixer
 from meshinfer.planning.capacity.offload_memory import MTP_CHUNK_TOKENS, MTP_TOKENS
@@ -53,23 +55,30 @@ class MtpContext:
         parameters.n_seq_max = parameters.n_outputs_max = MTP_SESSIONS
         parameters.kv_unified = True
         parameters.n_threads = parameters.n_threads_batch = step_threads().pool_size
+        self._batch, self._vocab_size, self._width = TokenBatch(MTP_CHUNK_TOKENS), layers.vocab_size, layers.final_width
+        self._kept, self._states = KeptGraph(layers.model), 0
+        self._logits = DeviceLogits(layers.model, self._kept)
         with ExitStack() as resources, logged_lines() as lines:
             self._weights = [_OwnWeight(tensor, resources) for tensor in own_mixer(layers.header)]
             self._hook = GraphHook(self._change, resources)
             self._hook.install(parameters)
+            self._kept.install(parameters)
             self._context: Any = ggml.new_context(layers.model, parameters, resources)
+            self._kept.locate(self._context)
             lc.llama_set_embeddings_nextn(self._context, True, True)
             self.buffer_bytes = logged_buffer_bytes(lines)
             self._resources = resources.pop_all()
-        self._batch, self._vocab_size = TokenBatch(MTP_CHUNK_TOKENS), layers.vocab_size
-        self._width = layers.final_width
 
     def close(self) -> None:
         self._resources.close()
         self._context = None
 
     def _change(self, graph: Graph) -> None:
-        _end_at_cache(graph)
+        if any(GgmlTensor.from_address(each).ne[0] == 0 for each in graph.named("out_ids")):
+            _end_at_cache(graph)
+        else:
+            self._logits.connect(graph, self._batch.outputs)
+            self._states = next(reversed(graph.named("h_nextn")), 0)
         for weight in self._weights:
             weight.connect(graph)
 
@@ -86,14 +95,22 @@ class MtpContext:
             chunk = slice(first, first + MTP_CHUNK_TOKENS)
             self._decode([Entries(sequence, position + first, tokens[chunk], hidden[chunk])], with_logits=0)
 
-    def predict(self, rows: Sequence[Entries]) -> tuple[Floats, Floats]:
+    def predict(self, rows: Sequence[Entries]) -> tuple[PendingLogits, Floats]:
         """Append equally many entries to each sequence. Returns the logits and the head's hidden state after each.
 
         The logits are valid until the next call.
         """
         self._decode(rows, with_logits=1)
-        logits = np.ctypeslib.as_array(lc.llama_get_logits(self._context), (len(rows), self._vocab_size))
-        return logits, ggml.copy_of_floats(lc.llama_get_embeddings_nextn(self._context), (len(rows), self._width))
+        batch = BatchLogits(self._logits, self._context, len(rows), lambda: None)
+        return PendingLogits(batch, range(len(rows)), self._vocab_size), self._read_states(len(rows))
+
+    def _read_states(self, rows: int) -> Floats:
+        """llama.cpp copies the first rows of the node `h_nextn`, although most architectures have all entries in it."""
+        if not self._states:  # Qwen 4 has another name for it, and only the entries with logits
+            return ggml.copy_of_floats(lc.llama_get_embeddings_nextn(self._context), (rows, self._width))
+        states = np.empty((rows, ggml.size_of(self._states) // (4 * self._width * rows), self._width), np.float32)
+        ggml.read_tensor(self._states, states.ctypes.data, 0, states.nbytes)
+        return states[:, -1]
 
     def _decode(self, rows: Sequence[Entries], with_logits: int) -> None:
         self._batch.clear()
@@ -102,6 +119,7 @@ class MtpContext:
         hidden = np.concatenate([row.hidden for row in rows])
         assert hidden.shape == (self._batch.size, self._width)
         self._batch.fields.embd = hidden.ctypes.data_as(ctypes.POINTER(ctypes.c_float))
+        self._kept.adopt(self._batch.sequences)
         if lc.llama_decode(self._context, self._batch.fields):
             raise failure(f"llama.cpp failed to compute the MTP head for {self._batch.size} tokens")
         lc.llama_synchronize(self._context)
@@ -129,12 +147,10 @@ class _OwnWeight:
 
 
 def _end_at_cache(graph: Graph) -> None:
-    """If the graph outputs no logits, drop all nodes after the KV cache update.
+    """Drop all nodes after the KV cache update, from a graph that outputs no logits.
 
     This skips attention and the MLP, which are most of the layer's work.
     """
-    if not any(GgmlTensor.from_address(each).ne[0] == 0 for each in graph.named("out_ids")):
-        return
     rows = graph.rows
     for row in reversed(np.flatnonzero(rows["op"] == _SET_ROWS).tolist()):
         if GgmlTensor.from_address(int(rows["view_src"][row])).name.startswith(b"cache_"):

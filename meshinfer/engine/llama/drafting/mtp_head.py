@@ -18,7 +18,7 @@ from meshinfer.engine.cpu_sampling import draft_sample
 from meshinfer.engine.interface import Array, DraftRequest, Sample
 from meshinfer.engine.llama.drafting.mtp_context import Entries, MtpContext
 from meshinfer.engine.llama.layer_range import LayerRange
-from meshinfer.engine.llama.pending_array import Floats
+from meshinfer.engine.llama.pending_array import Floats, PendingLogits
 from meshinfer.planning.capacity.offload_memory import MTP_CHUNK_TOKENS
 from meshinfer.planning.model_card import MTP_SESSIONS, MTP_SHARED_WINDOW_TOKENS, MTP_WINDOW_TOKENS
 
@@ -100,8 +100,9 @@ class _Draft:
         hidden = [window.hidden[at] if at < known else self.outputs[at - known] for at in range(first, end)]
         return Entries(window.sequence, first, self.tokens[first + 1 :], np.array(hidden))
 
-    def add(self, logits: Floats, output: Floats) -> None:
-        sample = draft_sample(logits, self.request.input_after([each.token_id for each in self.samples]))
+    def add(self, logits: PendingLogits, output: Floats) -> None:
+        given = self.request.input_after([each.token_id for each in self.samples])
+        sample = draft_sample(given, logits.shape[1], lambda: logits.row(0), logits.candidates(0))
         if sample.token_id not in self.request.stops:
             self.samples.append(sample)
             self.tokens.append(sample.token_id)
@@ -165,8 +166,8 @@ class LlamaMtpHead:
         ):
             width = min(self._width, *(len(each.tokens) - 1 for each in active))
             logits, outputs = self._context.predict([each.latest_entries(width) for each in active])
-            for draft, *results in zip(active, logits, outputs, strict=True):
-                draft.add(*results)
+            for row, draft in enumerate(active):
+                draft.add(logits[row : row + 1], outputs[row])
         for draft in drafts.values():
             draft.window.truncate(draft.request.accepted - draft.window.start)
         return [drafts[each.session].samples if each.session in drafts else [] for each in requests]

@@ -10,11 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import EngineFault
-from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.machine.random_model import TYPES, transformer
-from meshinfer.engine.llama.pending_array import PendingArray
+from meshinfer.engine.llama.pending_array import PendingLogits
 from meshinfer.engine.llama.range_context import RangeContext
 from meshinfer.engine.trial import DECODE_TOKENS, PROMPT_TOKENS, compare_with_cpu
 from meshinfer.models.formats.gguf import stored_gguf_names
@@ -46,18 +45,19 @@ def _logits(directory: Path, offload: Offload) -> NDArray[np.float32]:
         closing(load_range(directory, 0, _LAYERS, offload)) as layers,
         closing(RangeContext(layers, parameters, is_lazy=True)) as context,
     ):
-        rows = [context.run([0], [0], tokens[:, :PROMPT_TOKENS], logits="all")]
-        if isinstance(rows[0], PendingArray):
-            _check_maxima(rows[0])
-        rows += [context.run([0], [at], tokens[:, at : at + 1]) for at in range(PROMPT_TOKENS, tokens.size)]
+        rows = [_checked(context.run([0], [0], tokens[:, :PROMPT_TOKENS], logits="all"))]
+        rows += [_checked(context.run([0], [at], tokens[:, at : at + 1])) for at in range(PROMPT_TOKENS, tokens.size)]
         return np.concatenate(rows)
 
 
-def _check_maxima(result: PendingArray) -> None:
-    """The sampler relies on the GPU's maxima, and reads few of the logits."""
-    logits, maxima = result.keep(), result.read()[1]
-    if (
-        maxima is not None
-        and (maxima != logits[:, : maxima.shape[1] * BLOCK].reshape(*maxima.shape, BLOCK).max(2)).any()
-    ):
-        raise EngineFault("it finds wrong maxima")
+def _checked(result: PendingLogits | NDArray[np.float32]) -> NDArray[np.float32]:
+    """The logits, after a check of the GPU's candidates, on which the sampler relies."""
+    logits = np.asarray(result)
+    for index, row in enumerate(logits if np.isfinite(logits).all() else ()):
+        if isinstance(result, PendingLogits) and (found := result.candidates(index)):
+            ids, weights = found.ids.astype(np.intp) % len(row), np.exp(row - row.max())
+            is_top = np.array_equal(np.sort(found.logits), np.sort(row)[-len(ids) :]) and len({*ids}) == len(ids)
+            is_right = np.allclose(found.probabilities, weights[ids] / weights.sum(), rtol=1e-3, atol=1e-6)
+            if not (is_top and is_right and np.array_equal(found.logits, row[ids])):
+                raise EngineFault("it selects wrong tokens")
+    return logits

@@ -26,11 +26,10 @@ from mlx_lm.models.cache import trim_prompt_cache
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.sequences import shared_length
 from meshinfer.engine.interface import Sample, SampleInput, SerialHead
-from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.drafting.draft_model import shown_to
 from meshinfer.engine.mlx.drafting.draft_vocabulary import DraftVocabulary
 from meshinfer.engine.mlx.drafting.mtp_layers import MODEL_ERRORS, HeadLayers, ModelParts, embedding_tensors, open_head
-from meshinfer.engine.mlx.loading.loader import LoadedSeat, LoadObserver, parameters_of
+from meshinfer.engine.mlx.loading.loader import LoadedSeat, LoadObserver, adapt_weights, parameters_of
 from meshinfer.engine.mlx.loading.structure import override_call
 from meshinfer.engine.mlx.loading.tensor_uses import PartialFiles
 from meshinfer.engine.mlx.machine.memory import wire_weights
@@ -38,6 +37,7 @@ from meshinfer.engine.mlx.machine.platform import Platform, uses_gpu_path
 from meshinfer.engine.mlx.sampling import SubmittedDraft, sample_tokens
 from meshinfer.engine.mlx.stage import Stage, state_of
 from meshinfer.models.formats.filenames import STORED_RANGES
+from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.planning.model_card import MTP_WINDOW_TOKENS
 from meshinfer.wire.steps import StepControl
 
@@ -258,10 +258,12 @@ def load_head(
         model = ModelParts.of(seat.stage.model)
         if model.width != layers.parts.width:
             raise BadInput(f"its hidden size is {layers.parts.width}", expected=str(model.width))
-        if platform.keeps_weights:
-            compute_in_float32(layers.model)
-        elif platform.computes_float32:
-            layers.model.set_dtype(mx.float32)
+        adapt_weights(
+            layers.model,
+            keeps_weights=platform.keeps_weights,
+            computes_float32=platform.computes_float32,
+            is_gguf=bool(stored_gguf(head_directory)),
+        )
         arrays = list(parameters_of(layers.model).values())
         if not (seat.stage.is_first or model.is_tied):
             arrays += parameters_of(model.embedding).values()

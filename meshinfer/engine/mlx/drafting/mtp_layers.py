@@ -27,12 +27,13 @@ from mlx_lm.models.cache import CacheList, make_prompt_cache
 from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPrivateUsage] - the default of load_model
 
 from meshinfer.base.errors import CorruptModel
-from meshinfer.engine.mlx.drafting import qwen4_mtp
+from meshinfer.engine.mlx.drafting import gguf_mtp, qwen4_mtp
 from meshinfer.engine.mlx.loading.headers import directory_with
-from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, recorded_tensors
+from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, gguf_tensors, recorded_tensors
 from meshinfer.engine.mlx.vlm.qwen4_attention import indexed_cache_class
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.filenames import CONFIG
+from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.mtp import (
     FAMILIES,
     SEPARATE_HEADS,
@@ -47,7 +48,7 @@ from meshinfer.models.formats.safetensors import read_header
 MODEL_ERRORS = (ValueError, TypeError, KeyError, AttributeError, IndexError, RuntimeError, ZeroDivisionError)
 """The exceptions that mlx-lm's model code may raise if the config and the tensors do not match."""
 
-_EMBEDDING = re.compile(r"(?:(?:language_)?model\.|backbone\.)+(?:embed_tokens|embeddings)\.\w+")
+_EMBEDDING = re.compile(r"(?:(?:language_)?model\.|backbone\.)+(?:embed_tokens|embeddings)\.\w+|token_embd\.weight")
 _EXPERT = re.compile(r"(.+)\.experts\.(\d+)\.(\w+\.(?:weight|scales|biases))")
 
 
@@ -159,11 +160,17 @@ def open_head(directory: Path) -> HeadLayers | None:
     Raises:
         CorruptModel: the head is incomplete, or does not match the config.
     """
-    if not (files := head_files(directory)):
+    header = gguf_mtp.header_with_head(directory)
+    files = [] if stored_gguf(directory) else head_files(directory)
+    if not (header or files):
         return None
     config = read_json(directory / CONFIG)
     try:
-        layers = (_from_mlx_vlm if family_of(config) == "qwen4" else _from_mlx_lm)(directory, files, config)
+        if header:
+            model, tensors = gguf_mtp.build_head(header, _with_head_modules)
+            layers = HeadLayers(model, ModelParts.of(model), tensors, has_latent_attention=False)
+        else:
+            layers = (_from_mlx_vlm if family_of(config) == "qwen4" else _from_mlx_lm)(directory, files, config)
         layers.dummy_step(2)
     except MODEL_ERRORS as error:
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
@@ -193,7 +200,9 @@ def _from_mlx_vlm(directory: Path, files: list[str], config: Mapping[str, Any]) 
 def embedding_tensors(directory: Path) -> dict[FileTensor, mx.array]:
     """The tensors of the embedding of the model in `directory`, lazy."""
     with recorded_tensors() as tensors:
-        for file in files_with(directory, _EMBEDDING.fullmatch):
+        if header := gguf_mtp.header_with_head(directory):
+            gguf_tensors(header)
+        for file in () if header else files_with(directory, _EMBEDDING.fullmatch):
             mx.load(str(directory / file))
     return {(file, name): array for (file, name), array in tensors.items() if _EMBEDDING.fullmatch(name)}
 
@@ -210,12 +219,8 @@ def _load(directory: Path, config: Mapping[str, Any], *, is_original: bool) -> t
     used: set[str] = set()
 
     def build(arguments: Any) -> nn.Module:
-        model: Any = model_class(arguments)
+        model: Any = _with_head_modules(model_class(arguments))
         parts, sanitize = ModelParts.of(model), model.sanitize
-        parts.text_model.pop("lm_head", None)
-        del parts.body[parts.embedding_name]
-        parts.body.enorm, parts.body.hnorm = (nn.RMSNorm(parts.width, parts.norm.eps) for _ in range(2))
-        parts.body.eh_proj = nn.Linear(2 * parts.width, parts.width, bias=False)
 
         def of_head(weights: dict[str, mx.array]) -> Any:
             paths = {name: path for name in weights if (path := _path_in(parts, config, name))}
@@ -233,6 +238,16 @@ def _load(directory: Path, config: Mapping[str, Any], *, is_original: bool) -> t
         return build, arguments_class
 
     return load_model(directory, lazy=True, model_config=head_config, get_model_classes=classes)[0], used
+
+
+def _with_head_modules(model: nn.Module) -> nn.Module:
+    """Replace a new model's embedding and LM head by the modules that only an MTP head has."""
+    parts = ModelParts.of(model)
+    parts.text_model.pop("lm_head", None)
+    del parts.body[parts.embedding_name]
+    parts.body.enorm, parts.body.hnorm = (nn.RMSNorm(parts.width, parts.norm.eps) for _ in range(2))
+    parts.body.eh_proj = nn.Linear(2 * parts.width, parts.width, bias=False)
+    return model
 
 
 def _head_config(config: Mapping[str, Any]) -> dict[str, Any]:

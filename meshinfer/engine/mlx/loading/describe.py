@@ -163,7 +163,7 @@ def describe_with_uses(
         head_flops_per_token=2 * structure.logits_size * hidden,
         embedding_row=_per(tensor_bytes(shares.first, more), vocabulary),
         tensor_degrees=tensor_degrees(model, text),
-        mtp=_own_head(directory, model),
+        mtp=None if gguf else _own_head(directory, model),
         vision=vision_card(directory, structure.layer_count, hidden, vocabulary),
         prefill_elements_per_token=_prefill_elements(model, text, hidden),
         has_own_caches=not all(map(knows_formats, make_prompt_cache(model))),

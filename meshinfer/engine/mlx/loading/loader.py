@@ -154,15 +154,7 @@ def load_seat(
         experts = ExpertCache(model, places, expert_files, expert_slots)
     is_part = (directory / STORED_RANGES).exists()
     unchanged = unchanged_tensors(tensors, parameters_of(model)) if is_part and ranks > 1 else {}
-    if not keeps_weights:
-        convert_blocks(model)
-    if keeps_weights:
-        compute_in_float32(model)
-    elif computes_float32:
-        model.set_dtype(mx.float32)
-    elif BLOCKS in config:
-        # Cast to bfloat16: converted GGUF blocks have float32 scales, which would make the matrix products float32 too.
-        model.set_dtype(mx.bfloat16)
+    adapt_weights(model, keeps_weights=keeps_weights, computes_float32=computes_float32, is_gguf=BLOCKS in config)
     structure = Structure.probe(model)
     group = TensorGroup(rank, ranks) if ranks > 1 else None
     divided = shard(model, group) if group is not None else {}
@@ -333,6 +325,19 @@ def model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
         return model
 
     return build, arguments_class
+
+
+def adapt_weights(model: nn.Module, *, keeps_weights: bool, computes_float32: bool, is_gguf: bool) -> None:
+    """Lazily convert a model's weights to the types with which the platform computes."""
+    if keeps_weights:
+        compute_in_float32(model)
+        return
+    convert_blocks(model)
+    if computes_float32:
+        model.set_dtype(mx.float32)
+    elif is_gguf:
+        # Cast to bfloat16: converted GGUF blocks have float32 scales, which would make the matrix products float32 too.
+        model.set_dtype(mx.bfloat16)
 
 
 def _build(directory: Path, weights: Collection[str]) -> tuple[nn.Module, dict[str, Any]]:

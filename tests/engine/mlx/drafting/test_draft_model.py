@@ -18,8 +18,8 @@ from meshinfer.engine.mlx.stage import Stage
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation import speculative as drafting
 from meshinfer.pipeline.speculation.draft_length import DraftLength
+from meshinfer.pipeline.speculation.draft_policy import DraftPolicy
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
-from meshinfer.pipeline.speculation.step_times import StepTimes
 from meshinfer.wire.records import Sampling
 from meshinfer.wire.steps import SampledToken, StepAnswer, StepControl
 from tests import slow_except
@@ -150,11 +150,11 @@ def test_drafting_ahead_saves_the_next_draft_and_changes_none(sampling: Sampling
     model, record = sharp_model("llama"), wanted(1, PROMPT, 60, sampling)
     (answer,) = FragilePipeline("llama").run([record])
     draft = DraftModel(LoadedSeat(Stage(model, 0, len(model.layers)), "llama", VOCABULARY, 0), CONTEXT, VOCABULARY)
-    source, done, were_ready = drafting.Drafting(draft, is_alone=False, times=StepTimes()), 0, []
+    source, done, were_ready = drafting.Drafting(draft, is_alone=False, policy=DraftPolicy()), 0, []
     while done < 50:
         tokens = [*PROMPT, *answer[:done]]
         were_ready.append(bool(source._ahead))
-        assert list(source.guess(1, record, tokens)) == list(answer[done : done + 2])
+        assert list(source.guess(1, record, tokens).tokens) == list(answer[done : done + 2])
         assert source.drafts_ahead
         source.read(1, tokens)
         count = 3 if len(were_ready) % 3 else 1  # every third step is cut short

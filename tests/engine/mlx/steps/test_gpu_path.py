@@ -94,6 +94,8 @@ class EvenOrOdd:
     def allowed(self, key: Any, _index: int) -> bytes:
         return (b"\x55" if self._latest.get(key, 1) % 2 else b"\xaa") * (VOCABULARY // 8)
 
+    def expect(self, key: Any, token_ids: Any) -> None: ...
+
     def advance(self, key: Any, token_id: int) -> None:
         self._latest[key] = token_id
 
