@@ -1,11 +1,11 @@
-"""The main job at a GPU's speed: meshinfer from a fresh home, beside `llama-server`, both over HTTP.
+"""Prefill, decode and failover at a GPU's speed, with random text: meshinfer from a fresh home, beside `llama-server`, both over HTTP.
 
     python -m scripts.bench.gpu [--model hybrid-moe] [--parts one cable wifi failover drafts] [--rounds 3] [--llama DIRECTORY]
 
 It uses the GPU that llama.cpp finds, and otherwise an emulated one (`paced_gpu.c`), which only takes an RTX 5090's time.
 On a real GPU, `--llama` names a build of `llama-server` and `ggml-rpc-server` that can use it. All nodes share the one GPU.
-The part `wifi` needs root. In the part `drafts`, the model has a random MTP head. Only the emulated GPU can make its
-drafts useful, at an assumed rate of acceptance.
+The part `wifi` needs root. In the part `drafts`, the model has a random MTP head, whose drafts are useless.
+`scripts.bench.gpu_task` measures useful drafts, in a coding agent's task.
 
 The sides take turns. The rival runs once for each set of `--flags`, and its best median counts in each row. meshinfer has no
 flags but the engine and the split, and is loaded anew for each long prompt, so that the growth of its KV pool counts.
@@ -31,7 +31,6 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import GIB
@@ -51,7 +50,7 @@ FLAGS = ("-ub 2048", "-ub 2048 -bs -cram 0")
 SAMPLING = {"temperature": 1.0, "top_k": 20, "top_p": 0.95, "min_p": 0.0}
 SHORT_TOKENS, ANSWER_TOKENS, TURN_TOKENS = 32, 256, 500
 CLIENTS, CLIENT_PROMPT_TOKENS, CLIENT_ANSWER_TOKENS = 8, 256, 128
-ACCEPTANCE, DRAFTING_CLIENTS = 0.8, 4
+REAL_EXPERTS = {"hybrid-moe": 256, "moe": 128}
 WIFI = Radio(bits_per_second=300e6)
 
 Figures = dict[str, float]
@@ -97,7 +96,8 @@ def long(tokens: int, side: Side) -> Figures:
     return {f"prefill of {tokens:,}": prefill, f"decode at {tokens:,}": decode, f"next turn at {tokens:,}": turn}
 
 
-def crowd(side: Side, clients: int = CLIENTS, tokens: int = CLIENT_ANSWER_TOKENS) -> Figures:
+def crowd(side: Side) -> Figures:
+    clients, tokens = CLIENTS, CLIENT_ANSWER_TOKENS
     prompts, began = [text(CLIENT_PROMPT_TOKENS) for _ in range(clients)], time.monotonic()
     with ThreadPoolExecutor(clients) as threads:
         list(threads.map(partial(side.stream, tokens=tokens), prompts))
@@ -157,35 +157,31 @@ class Bench:
         assert self.given.engine == "mlx" or gpus == [self.device] * len(nodes), f"not on the GPU: {seats}"
         return Side(url, self.model, load)
 
+    @contextmanager
+    def rival(self, group: AgentGroup[Any], nodes: int, flags: str) -> Generator[Side]:
+        """Start `llama-server` on the first node, with half of the layers on the second if there are two."""
+        programs = self.given.llama or assets.llama_cpp("llama-server", "ggml-rpc-server")
+        flags += f" -fit off --device {self.device}" if nodes == 1 else f" -fit off --device RPC0,{self.device} -ts 1,1"
+        with llama_server(programs, self.file, flags, group.machines, f"--device {self.device}" * (nodes > 1)) as url:
+            yield Side(url)
+
     def compare(
         self, title: str, machines: Callable[[Path], OneMachine], nodes: int, *jobs: Callable[[Side], Figures]
     ) -> None:
-        programs = self.given.llama or assets.llama_cpp("llama-server", "ggml-rpc-server")
         limits = self.limits() if title == "one GPU" and self.given.flags else {}
         with self.mesh(machines, nodes) as group, ExitStack() as running:
             sides = {OURS: self.ours(group)}
             for flags in self.given.flags:
-                words = f"-c {max(self.given.tokens) + 4096} -np {CLIENTS} -kvu -fit off {flags}"
-                words += f" --device {self.device}" if nodes == 1 else f" --device RPC0,{self.device} -ts 1,1"
-                remote = f"--device {self.device}" * (nodes > 1)
-                sides[flags] = Side(
-                    running.enter_context(llama_server(programs, self.file, words, group.machines, remote))
-                )
+                words = f"-c {max(self.given.tokens) + 4096} -np {CLIENTS} -kvu {flags}"
+                sides[flags] = running.enter_context(self.rival(group, nodes, words))
             race(title, sides, jobs, self.given.rounds, limits)
 
-    def drafts(self, *, is_emulated: bool) -> None:
+    def drafts(self) -> None:
         file = whole_depth_gguf(self.given.model, experts=self.given.experts, mtp=True)
         with_head = replace(self, file=file, model=assets.imported(file)[0])
         with self.mesh(OneMachine, 1) as plain, with_head.mesh(OneMachine, 1) as drafting:
             sides = {OURS: with_head.ours(drafting), "no head": self.ours(plain)}
             race("useless drafts, beside meshinfer without a head", sides, [short], 3 * self.given.rounds, {})
-        if is_emulated:
-            rates = ",".join(f"{ACCEPTANCE**count:.3f}" for count in (1, 2, 3))
-            flags = [f"{each} --spec-type draft-mtp --spec-synth-rates {rates}" for each in self.given.flags]
-            with_head = replace(with_head, given=argparse.Namespace(**vars(self.given) | {"flags": flags}))
-            with patch.dict(os.environ, PACED_GPU_AGREEMENT=str(ACCEPTANCE**0.5)):
-                together = partial(crowd, clients=DRAFTING_CLIENTS, tokens=2 * ANSWER_TOKENS)
-                with_head.compare(f"drafts, {ACCEPTANCE:.0%} accepted", OneMachine, 1, short, together)
 
     def limits(self) -> Figures:
         command = sys.executable, "-m", "scripts.bench.gpu_limit", self.model, *map(str, self.given.tokens)
@@ -217,16 +213,25 @@ class Bench:
         return max(later - earlier for earlier, later in pairwise(times)), predicted[0]
 
 
+def emulate_gpu(experts: int) -> None:
+    """Give child processes the emulated GPU and no other. It charges for a model with so many `experts`."""
+    source, options = Path(__file__).with_name("paced_gpu.c"), ("-O3", "-ffast-math", "-march=native")
+    library = build_backend(source, assets.ASSETS, *options, "-Wl,--no-as-needed", "-lm")
+    os.environ |= {BACKEND_VARIABLE: str(library), "MESHINFER_CHECK_GPUS": "false", "CUDA_VISIBLE_DEVICES": ""}
+    os.environ["PACED_GPU_EXPERTS"] = str(experts)
+
+
 def find_gpu() -> dict[str, str]:
-    """The id and the name of llama.cpp's first GPU. Without one, the emulated GPU is installed for child processes."""
+    """The id and the name of llama.cpp's first GPU. Empty if there is none."""
     command = sys.executable, "-m", "scripts.bench.gpu_limit"
-    if not (found := json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)):
-        library = build_backend(
-            Path(__file__).with_name("paced_gpu.c"), assets.ASSETS, "-O3", "-ffast-math", "-march=native"
-        )
-        os.environ |= {BACKEND_VARIABLE: str(library), "MESHINFER_CHECK_GPUS": "false"}
-        return find_gpu() | {"name": EMULATED}
-    return found
+    return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--llama", metavar="DIRECTORY", type=Path)
+    parser.add_argument("--memory", type=int, default=16, help="GiB that each node offers")
+    parser.add_argument("--keep-logs", action="store_true")
 
 
 def main() -> None:
@@ -236,13 +241,13 @@ def main() -> None:
     parser.add_argument("--engine", default="llama", choices=("llama", "mlx"))
     parser.add_argument("--parts", nargs="+", default=["one", "cable", "wifi", "failover", "drafts"])
     parser.add_argument("--tokens", nargs="+", type=int, default=[32_768, 100_000], help="of the long prompts")
-    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--flags", nargs="*", default=FLAGS, help="of the rival; none: measure only meshinfer")
-    parser.add_argument("--llama", metavar="DIRECTORY", type=Path)
-    parser.add_argument("--memory", type=int, default=16, help="GiB that each node offers")
-    parser.add_argument("--keep-logs", action="store_true")
+    add_options(parser)
     given = parser.parse_args()
-    gpu, file = find_gpu(), whole_depth_gguf(given.model, experts=given.experts)
+    if not (gpu := find_gpu()):
+        emulate_gpu(REAL_EXPERTS.get(given.model, 0))
+        gpu = find_gpu() | {"name": EMULATED}
+    file = whole_depth_gguf(given.model, experts=given.experts)
     bench = Bench(given, file, assets.imported(file)[0], gpu["id"])
     print(f"{gpu['name']}; {processor()}.\n")
     header(f"{WHOLE_DEPTH[given.model].title}, tokens/s", OURS, "llama-server", "ratio", "share of the GPU's limit")
@@ -253,7 +258,7 @@ def main() -> None:
     if "wifi" in given.parts:
         bench.compare("two on Wi-Fi", partial(WifiLaptops, radio=WIFI), 2, short, partial(long, min(given.tokens) // 2))
     if "drafts" in given.parts and WHOLE_DEPTH[given.model].value_heads:
-        bench.drafts(is_emulated=gpu["name"] == EMULATED)
+        bench.drafts()
     for turn in ("a later", "the first") if "failover" in given.parts else ():
         found = [bench.failover(is_first_turn=turn == "the first") for _ in range(given.rounds)]
         pauses, predictions = map(spread, zip(*found, strict=True))
