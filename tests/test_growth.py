@@ -72,6 +72,7 @@ def test_a_cache_lookup_does_not_read_earlier_documents() -> None:
     assert instructions(3000) < 1.2 * instructions(300)
 
 
+@pytest.mark.ci
 def test_a_long_string_ends_only_at_its_own_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     model = real_text_model("Qwen3-Coder")
     assert string_follower(model, 90_000)("aé日" * 25_000, "after a failover")

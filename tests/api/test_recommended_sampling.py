@@ -127,6 +127,7 @@ async def test_what_the_user_sets_wins(tmp_path: Path, place: str, chosen: dict[
     assert backend.sampled() == expected | {"top_p": 0.95, "top_k": 7}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("model", "config", "prompt_end", "expected"),
     [

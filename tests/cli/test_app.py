@@ -61,6 +61,7 @@ def test_the_import_contract_lists_every_command():
     assert [each for each in modules if not any(fnmatch(each, p) for p in contract["protected_modules"])] == []
 
 
+@pytest.mark.ci
 def test_the_python_api_loads_no_command():
     """The contracts do not see what importing a parent package loads."""
     look = "import sys, meshinfer.python_api; print(*sys.modules)"

@@ -31,6 +31,7 @@ meshinfer.cli.main()
 """
 
 
+@pytest.mark.ci
 def test_ctrl_c_during_a_finalizer_ends_the_command():
     done = subprocess.run([sys.executable, "-c", PROGRAM, "wait"], capture_output=True, text=True, check=False)
     assert done.returncode == 130, done.stderr

@@ -25,6 +25,8 @@ from tests.e2e.mesh import (
     wait_until,
 )
 
+pytestmark = pytest.mark.ci
+
 NAMES = ("alpha", "beta", "gamma")
 
 

@@ -88,6 +88,7 @@ def test_mlx_reads_only_the_rows(tmp_path: Path, bits: int) -> None:
     assert_reads_only_rows(tmp_path, lambda length: mx.eval(logits_of(stages, [length])), HEADS * (3 if bits else 1))
 
 
+@pytest.mark.ci
 def test_a_table_in_fp8_stays_on_the_disk(tmp_path: Path) -> None:
     write_model(tmp_path, "qwen4_moe")
     tensors = mx.load(file := str(tmp_path / "model.safetensors"))

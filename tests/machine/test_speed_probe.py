@@ -560,6 +560,7 @@ def planned_slowness(node: Node, card: ModelCard = CARD) -> float:
     return SPEED.stream_bytes_per_second / rates.layers.stream_bytes_per_second
 
 
+@pytest.mark.ci
 async def test_a_slow_model_corrects_its_own_plans_only(measured: Node, autojump_clock, caplog) -> None:
     await compute_for(measured, 200, 35)
     measured.busy, measured.running = False, {}

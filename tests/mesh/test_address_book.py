@@ -314,6 +314,7 @@ def test_announced_link_figures_are_smoothed_with_hysteresis() -> None:
     assert lossy.loss == 0.25
 
 
+@pytest.mark.ci
 def test_every_node_keeps_its_important_links_in_bounded_announcements() -> None:
     nodes = [NodeId(f"n{index:03}") for index in range(300)]
     others = {node: [other for other in nodes if other != node] for node in nodes}

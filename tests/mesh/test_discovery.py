@@ -107,6 +107,7 @@ async def test_a_repeated_announcement_reaches_and_finds_the_others_again() -> N
             await trio.to_thread.run_sync(responder.close)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["🦙" * 80, "家" * 200, "👩‍👩‍👧‍👦" * 30, "می‌خواهم", "\udcff"])
 async def test_a_name_of_any_length_and_script_is_announced(name: str) -> None:
     own = self_named("g1", "ours")
@@ -247,6 +248,7 @@ def heard(processes: list[subprocess.Popen[str]]) -> list[dict[str, list[str | f
             process.communicate("", timeout=30)
 
 
+@pytest.mark.ci
 @pytest.mark.root
 @in_namespaces
 def test_discovery_works_without_router_and_name_server() -> None:

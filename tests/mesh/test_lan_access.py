@@ -53,6 +53,7 @@ def verdict(machine: str, rules: str, *peers: str) -> str:
     return run(f"ip netns exec {machine} {sys.executable}", program).strip()
 
 
+@pytest.mark.ci
 @in_namespaces
 @pytest.mark.root
 @pytest.mark.parametrize(
@@ -68,6 +69,7 @@ def test_output_rules_are_reported_with_a_remedy(machine: str, rules: str, peers
     assert "ufw allow out to 10.78.0.0/24" in verdict(machine, rules, *peers)
 
 
+@pytest.mark.ci
 @in_namespaces
 @pytest.mark.root
 @pytest.mark.parametrize("route", ["prohibit", "unreachable", "blackhole"])

@@ -49,6 +49,7 @@ def test_clients_get_the_addresses_of_one_interface(monkeypatch: pytest.MonkeyPa
     assert (client_hosts("::"), client_hosts("0.0.0.0")) == (("fd00::20",), ())
 
 
+@pytest.mark.ci
 @given(st.binary(max_size=80))
 def test_a_malformed_reply_has_no_addresses(rest: bytes) -> None:
     assert addresses_in(b"\0\0\x84\0\0\0\0\1\0\0\0\0" + rest, "team.local") == ()

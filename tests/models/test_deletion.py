@@ -53,6 +53,7 @@ def cached() -> dict[str, bytes]:
     return {path.relative_to(root).as_posix(): path.read_bytes() for path in root.rglob("*") if not path.is_dir()}
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("hub")
 @pytest.mark.parametrize("may_link", [True, False])
 def test_our_copy_in_the_hubs_cache_goes_with_its_last_model(

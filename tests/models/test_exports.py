@@ -86,6 +86,7 @@ def test_an_export_names_no_path_and_no_login(tmp_path: Path, source: ModelStore
     assert (b"private" in written, b"hf_secret" in written) == (False, False)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", ["flipped", "short", "missing"])
 def test_every_damaged_file_is_named_and_a_second_export_repairs_it(
     folder: Path, source: ModelStore, tmp_path: Path, fault: str
@@ -123,6 +124,7 @@ def test_an_import_continues_after_the_stick_was_pulled(folder: Path, target: Mo
     target.verify(TINY, deep=True)
 
 
+@pytest.mark.ci
 def test_an_interrupted_export_is_refused_until_it_is_continued(tmp_path: Path, source: ModelStore, target: ModelStore):
     folder = tmp_path / "out"
     with pytest.raises(Stopped):

@@ -15,6 +15,7 @@ from tests.models.hub_kit import forget_hub_settings
 from tests.tools.hub_server import Reply, hub_server
 
 
+@pytest.mark.ci
 async def test_errors_of_the_process_are_raised_here(tmp_path: Path):
     with pytest.raises(UnknownModel, match="smollm2-135m"):
         await pull_in_process("smollm-135m", tmp_path, lambda _: None)

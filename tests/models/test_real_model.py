@@ -101,6 +101,7 @@ def test_text_files_are_enough_for_the_tokenizer(store: ModelStore, info: ModelI
     assert tokenizer.decode(tokenizer.encode("naïve café 🙂 1234")) == "naïve café 🙂 1234"
 
 
+@pytest.mark.ci
 def test_error_of_the_engine_process_is_passed_on(store: ModelStore, tmp_path: Path) -> None:
     directory = tmp_path / "broken"
     directory.mkdir()

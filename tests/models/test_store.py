@@ -339,6 +339,7 @@ pull(sys.argv[1], ModelStore(Path(sys.argv[2])), lambda _: None, "owner/tiny", d
 """
 
 
+@pytest.mark.ci
 def test_a_killed_pull_leaves_nothing_listed_and_the_next_one_succeeds(store: ModelStore, tmp_path: Path) -> None:
     directory = write_tiny_model(tmp_path / "tiny")
     killed = subprocess.run([sys.executable, "-c", KILLED, directory, store.root], check=False, timeout=60)

@@ -81,6 +81,7 @@ def test_a_running_agent_is_no_crash_but_tells_of_the_last_ones(tmp_path: Path) 
         assert "ended abruptly 2 times in a row, last at 20" in told(tmp_path)
 
 
+@pytest.mark.ci
 def test_an_impatient_stop_and_a_refused_start_are_no_crashes(tmp_path: Path) -> None:
     run_agent(tmp_path, "trace.note_stopping(); os._exit(130)")
     assert logs(tmp_path)[-1].startswith("meshinfer ends")

@@ -106,6 +106,7 @@ def test_a_further_laptop_does_no_harm(seed: int) -> None:
         assert longest_context(query.card, (*nodes, new), 512) >= longest_context(query.card, nodes, 512), flaw
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_further_link_does_no_harm(seed: int) -> None:
     """The planner sees only the better of two paths between two laptops."""

@@ -157,6 +157,7 @@ def test_threads_read_whole_blocks_while_others_evict(store: BlockStore, directo
     assert len(block_files(directory)) == store.size_bytes // BLOCK_BYTES in (9, 10)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("step", ["write", "rename"])
 def test_a_writer_that_hangs_or_is_killed_harms_no_reader_and_leaves_nothing(
     store: BlockStore, directory: Path, step: str

@@ -153,6 +153,7 @@ def test_a_mac_that_cannot_run_mlx_is_told_why(mac: Mac, name: str, text: str, r
     assert reason in done.stderr
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("version", [PYTHONS[0], PYTHONS[-1]])
 @pytest.mark.parametrize("unfit", ["3.13", "3.15t", "3.16"])
 def test_a_python_without_wheels_is_passed_over(mac: Mac, unfit: str, version: str) -> None:
@@ -209,6 +210,7 @@ def test_a_folder_of_the_user_stays_as_it_is(mac: Mac, name: str) -> None:
     assert set(mac.home.rglob("*")) == before
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_stamp", [False, True])
 @pytest.mark.parametrize("options", ["", "--clear "])
 def test_only_the_environment_of_an_earlier_release_is_replaced(mac: Mac, options: str, has_stamp: bool) -> None:
@@ -226,6 +228,7 @@ def test_only_the_environment_of_an_earlier_release_is_replaced(mac: Mac, option
     assert all(file.exists() for file in notes)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_uv", [True, False])
 @pytest.mark.parametrize(
     ("typed", "variable", "agrees"),

@@ -6,6 +6,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import meshinfer
 from meshinfer.base.errors import PeerLost
 from meshinfer.base.node_names import note_name
@@ -27,6 +29,7 @@ def test_an_error_has_a_nodes_name_in_place_of_its_id() -> None:
     )
 
 
+@pytest.mark.ci
 def test_no_remedy_names_a_route_and_no_message_cuts_an_id() -> None:
     found: list[str] = []
     for path in PACKAGE.rglob("*.py"):

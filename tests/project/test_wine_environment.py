@@ -38,6 +38,7 @@ def test_a_package_that_is_not_locked_is_named() -> None:
         locked(LOCK, {"trio", "pywin32"})
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "is_needed"),
     [

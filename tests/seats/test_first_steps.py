@@ -79,6 +79,7 @@ class Watched:
         return held.hangs(OFFLOAD_SECONDS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("machine", MACHINES)
 def test_each_shape_may_compile_once(machine: str):
     runner, (_, _, compiling, hanging) = Watched(machine), MACHINES[machine]

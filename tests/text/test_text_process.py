@@ -48,6 +48,7 @@ def test_errors_are_those_of_the_model(separate: TextProcess, tmp_path: Path) ->
         TextProcess(tmp_path)
 
 
+@pytest.mark.ci
 def test_a_killed_process_is_replaced_and_an_unused_one_ends(directory: Path, separate: TextProcess) -> None:
     others = set(psutil.Process().children())
     processes = TextProcesses()

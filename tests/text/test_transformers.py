@@ -106,6 +106,7 @@ def _write(directory: Path, kind: str, place: str) -> None:
         (directory / name).write_text(json.dumps(content))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_ids_and_texts_are_those_of_transformers(tmp_path: Path, kind: str, place: str):

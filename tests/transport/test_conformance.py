@@ -378,6 +378,7 @@ async def test_gossip_payloads_are_bounded(pair):
         await one.publish(largest + b"x")
 
 
+@pytest.mark.ci
 async def test_unread_gossip_is_dropped_and_connection_events_are_not(network):
     author, reader = await network.start("author"), await network.start("reader")
     await connect(author, reader)

@@ -18,6 +18,7 @@ from tests import slow_except
 from tests.transport.real_transports import PATIENCE_SECONDS, Nodes, connect, next_event, until
 
 
+@pytest.mark.ci
 async def test_gossip_resumes_after_its_stream_broke(nodes: Nodes):
     """The library opens a new stream, but forgets the peer's subscription."""
     one, other = await nodes.start("one"), await nodes.start("other")

@@ -499,6 +499,7 @@ async def test_a_transport_that_never_ran_answers_every_method(nodes: Nodes):
     assert idle.statistics().gossip_sent == 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("checkpoints", range(0, 60, 3))
 async def test_starting_can_be_cancelled_at_any_point(nodes: Nodes, checkpoints):
     with trio.CancelScope() as scope:

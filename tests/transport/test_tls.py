@@ -195,6 +195,7 @@ def test_a_silent_server_is_reported_before_the_timeout(
             dial(replace(offer, loads=True), me, FAILING_SECONDS)
 
 
+@pytest.mark.ci
 async def test_a_timeout_at_a_later_address_reports_the_silent_first_one(host: Host):
     me = make_certificate()
     with silent_server() as server:

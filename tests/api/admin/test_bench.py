@@ -106,6 +106,7 @@ async def bench(server: Server, *arguments: str) -> Any:
     return await trio.to_thread.run_sync(lambda: CliRunner().invoke(app, command, env={"COLUMNS": "120"}))
 
 
+@pytest.mark.ci
 async def test_a_sweep_measures_every_combination(tmp_path: Path):
     async with running(tmp_path) as server:
         result = await bench(server, "-p", "10,20", "-n", "4", "-c", "1,2", "-r", "2", "--json")
@@ -155,6 +156,7 @@ async def test_a_failed_request_is_the_commands_failure_and_the_mesh_is_restored
         assert server.backend.instances() == ()
 
 
+@pytest.mark.ci
 async def test_two_placements_take_turns(tmp_path: Path):
     async with running(tmp_path) as server:
         previews = (await server.http("GET", "/instance/previews", params={"model_id": MODEL})).json()["previews"]

@@ -128,6 +128,7 @@ async def test_a_small_vocabulary_has_letters_for_yes_and_no_and_limits_the_opti
     assert answer.probability == close(backend.probabilities("A. Yes\nB. No\n", "AB")[0])
 
 
+@pytest.mark.ci
 async def test_one_question_computes_the_state_and_the_others_fit_the_queue(
     tmp_path: Path, backend: LogitsBackend
 ) -> None:

@@ -30,6 +30,7 @@ def test_every_value_is_read(value: Any, ascii_only: bool, indent: int | None):
     assert to_json_in_steps(value) == to_json(value)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("text", ['"\\' * 500_000, "😀 и\n" * 300_000, "x" * 3_000_000, "x" + "€😀" * 200_000], ids=len)
 def test_long_texts_are_read_and_written_in_pieces(text: str):
     assert to_json_in_steps((text,)) == to_json([text])

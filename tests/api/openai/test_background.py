@@ -312,6 +312,7 @@ async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp
             assert (await server.http("POST", RESPONSES, json=body, headers=headers)).status_code == 200
 
 
+@pytest.mark.ci
 async def test_a_response_is_not_stored_after_the_removal_of_its_key(tmp_path: Path):
     async with room(tmp_path) as nodes:
         origin = nodes.servers[0]

@@ -44,6 +44,7 @@ def _texts(chunks: list[Any], choices: int = 1) -> list[str]:
 # --- answers ------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [
@@ -85,6 +86,7 @@ async def test_any_text_is_returned_unchanged(tmp_path: Path, answer: str):
     assert (whole.choices[0].finish_reason, chunks[-1].choices[0].finish_reason) == ("stop", "stop")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("stop", "expected"),
     [("😀", "hello the "), (["the", "zzz"], "hello "), ("lo t", "hel"), ("h", ""), ("nowhere", "hello the 😀 end")],
@@ -178,6 +180,7 @@ async def test_a_stream_has_openais_format(tmp_path: Path):
 # --- refusals -----------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("options", "kind", "code", "param"),
     [
@@ -216,6 +219,7 @@ async def test_the_error_for_a_long_prompt_names_both_lengths(tmp_path: Path):
             await server.openai(lambda client: _whole(client, messages=[{"role": "user", "content": "x" * 600}]))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("failure", "status", "retry_after"),
     [

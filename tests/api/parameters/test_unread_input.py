@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.api.api_server import MODEL, Server, running
 from tests.tools.text import tiny_tokenizer
 
@@ -36,6 +38,7 @@ async def _ask(server: Server, path: str, messages: list[Any], **more: Any) -> A
     return await server.http("POST", path, json=body | more)
 
 
+@pytest.mark.ci
 async def test_only_the_question_must_be_readable(tmp_path: Path):
     async with running(tmp_path) as server:
         for path, message in UNREADABLE:

@@ -114,6 +114,7 @@ def prompts_of(server: Server) -> list[str]:
     return [tiny_tokenizer().decode(list(each.prompt_ids), False) for each in server.backend.requests]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_tools", [True, False])
 async def test_a_late_tool_is_defined_and_removed_where_that_happens(tmp_path: Path, has_tools: bool):
     backend = FakeBackend(tmp_path, script=Script(answer=CALL))

@@ -172,6 +172,7 @@ def test_a_mere_image_is_no_task():
     assert kept([task, *[said("assistant"), image] * 100], 100)[0] == task
 
 
+@pytest.mark.ci
 def test_the_cut_of_a_run_with_added_messages_stays_for_several_turns():
     run = [message for number in range(300) for message in (*step(number), said("user", f"Picture {number}"))]
     starts = [kept([said("user"), *run[: 3 * steps]], 4000)[1:4] for steps in range(200, 300)]

@@ -35,6 +35,7 @@ async def role(node: Keyed, headers: dict[str, str]) -> ApiRole:
     return {200: ApiRole.OWNER, 403: ApiRole.GUEST, 401: ApiRole.STRANGER}[status]
 
 
+@pytest.mark.ci
 async def test_the_table_has_every_route_and_holds_behind_a_proxy(tmp_path: Path) -> None:
     async with keyed(tmp_path, api_key="") as node:
         paths = (await node.ask("", "GET", "/openapi.json")).json()["paths"]
@@ -113,6 +114,7 @@ async def test_a_guest_sees_no_devices_memory_or_load(tmp_path: Path) -> None:
                 assert bool(re.search("runs_on|engine|_bytes|sessions", text)) == (key == OWNER)
 
 
+@pytest.mark.ci
 async def test_commands_take_a_key_from_the_address_and_never_print_it(tmp_path: Path) -> None:
     async with keyed(tmp_path) as node:
         await node.ask(OWNER, "POST", "/instance", {"model_id": MODEL})

@@ -105,6 +105,7 @@ async def test_an_unknown_account_is_refused_on_every_route_of_the_owner(tmp_pat
         assert (await server.http("GET", "/keys")).is_success
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("unknown_accounts")
 async def test_the_homes_secret_admits_commands_and_a_browser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def command(*words: str) -> str:

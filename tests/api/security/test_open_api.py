@@ -84,6 +84,7 @@ async def member(home: Path, **settings: Any) -> Node:
     return node
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("settings", [{}, {"api_host": "0.0.0.0"}, {"api_host": "::", "api_without_key": True}])
 async def test_only_this_machine_needs_no_key(tmp_path: Path, settings: dict[str, Any]) -> None:
     node = await member(tmp_path, **settings)

@@ -159,6 +159,7 @@ async def test_answers_have_every_field_that_clients_require(
         TypeAdapter(list[event]).validate_python(streamed)
 
 
+@pytest.mark.ci
 async def test_answers_have_the_described_form(tmp_path: Path) -> None:
     prompt, turns = {"model": MODEL, "prompt": "hello"}, {**ASK, "max_tokens": 5}
     async with running(tmp_path) as server:

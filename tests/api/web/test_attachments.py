@@ -116,6 +116,7 @@ def test_a_message_waits_for_its_file_and_stays_if_that_fails_or_is_too_long(nod
     assert "b.txt:\n```\nshort\n```\n\nWell?" in last_prompt(node)
 
 
+@pytest.mark.ci
 def test_the_parts_of_a_long_document_can_be_chosen(node: Node, page: Page):
     attach(page, ("long.txt", "".join(f"the end of line {number}\n" for number in range(2000)).encode()))
     expect(page.locator(".composer .notice")).to_contain_text(re.compile(r"About \d of the 14 parts of long.txt would"))

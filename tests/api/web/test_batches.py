@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import trio
 from playwright.sync_api import expect
 
@@ -14,6 +15,7 @@ from tests.extras.batches.api.test_batches import lines
 from tests.tools.backend import Script
 
 
+@pytest.mark.ci
 def test_a_batch_is_shown_and_cancelled(
     start_node: Callable[..., Any], open_page: Callable[..., Any], tmp_path
 ) -> None:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import trio
 from playwright.sync_api import Page, expect
 
@@ -155,6 +156,7 @@ def test_a_question_can_be_changed(start_node: Callable[..., Any], open_page: Ca
         expect(page.get_by_role("article").first.get_by_role("paragraph")).to_have_text("better question")
 
 
+@pytest.mark.ci
 def test_a_failure_is_one_sentence_with_a_button(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node = start_node()
     node.backend.script = Script(fail=NoRoom("the model needs 9 GiB and 2 GiB are free", do="add a node"))
@@ -182,6 +184,7 @@ def test_a_failure_is_one_sentence_with_a_button(start_node: Callable[..., Any],
         expect(page.get_by_text("there you are")).to_have_count(2)
 
 
+@pytest.mark.ci
 def test_a_long_chat_goes_on_and_its_answers_keep_their_laptops(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):
@@ -273,6 +276,7 @@ def _hand_over(page: Page, event: str, *, text: str = "", files: dict[str, str] 
     )
 
 
+@pytest.mark.ci
 def test_a_dropped_file_and_a_long_pasted_text_are_sent_with_the_question(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):
@@ -298,6 +302,7 @@ def test_a_dropped_file_and_a_long_pasted_text_are_sent_with_the_question(
         assert "<b>.txt:\n```\nGrüße\n```\n\nWhat is in it?" in prompt
 
 
+@pytest.mark.ci
 def test_options_survive_news_that_arrive_while_they_are_typed(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):
@@ -316,6 +321,7 @@ def test_options_survive_news_that_arrive_while_they_are_typed(
         assert node.backend.requests[0].sampling.temperature == 0.05
 
 
+@pytest.mark.ci
 def test_a_message_that_only_lacks_memory_offers_another_laptop(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):

@@ -17,6 +17,8 @@ from tests.api.web.test_chat import FILL_STORAGE
 from tests.tools.backend import NODE_IDS, Script
 from tests.tools.text import tiny_tokenizer
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def screen() -> str:
@@ -85,7 +87,6 @@ def second_tab(page: Page) -> Iterator[Page]:
         yield other
 
 
-@pytest.mark.ci
 def test_a_new_chat_is_empty_and_has_the_last_options(node: Node, page: Page):
     page.get_by_label("Options").click()
     page.get_by_label("System prompt").fill("RULE")
@@ -123,7 +124,6 @@ def visit_models(page: Page) -> None:
         expect(link).to_have_attribute("aria-current", "page")
 
 
-@pytest.mark.ci
 def test_only_the_user_switches_private_off(node: Node, page: Page):
     banner = page.get_by_text("Private chat.")
     set_private(page, True)
@@ -146,7 +146,6 @@ def test_only_the_user_switches_private_off(node: Node, page: Page):
     expect(banner).to_be_hidden()
 
 
-@pytest.mark.ci
 def test_a_chat_that_becomes_private_leaves_nothing_in_any_tab(node: Node, page: Page):
     page.get_by_label("Options").click()
     page.get_by_label("System prompt").fill("SECRET rule")
@@ -244,7 +243,6 @@ def test_an_answer_stays_in_its_chat_and_keeps_its_new_name(node: Node, page: Pa
     expect(texts(page)).to_have_text(["slow", "abc"])
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("is_in_other_tab", [False, True])
 def test_a_deleted_chat_ends_its_answer_and_stays_deleted(node: Node, page: Page, is_in_other_tab: bool):
     begin(node, page)
@@ -261,7 +259,6 @@ def test_a_deleted_chat_ends_its_answer_and_stays_deleted(node: Node, page: Page
             expect(listed(each)).to_have_count(0)
 
 
-@pytest.mark.ci
 def test_a_second_tab_follows_an_answer_and_can_stop_it(node: Node, page: Page):
     begin(node, page)
     with second_tab(page) as other:

@@ -38,6 +38,8 @@ from tests.api.admin.test_forms import as_windows
 from tests.models.sources.test_local import in_ollama
 from tests.tools.backend import NODE_IDS, FakeBackend, Script
 
+pytestmark = pytest.mark.ci
+
 PANELS = ["chat", "models", "mesh", "activity", "connect"]
 NAMELESS = """[...document.querySelectorAll("button, a, select, textarea, input")]
     .filter((one) => !(one.ariaLabel || one.labels?.[0]?.textContent || one.textContent.trim()))
@@ -66,7 +68,6 @@ BAD_LAYOUTS = """async () => {
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
-@pytest.mark.ci
 def test_a_model_is_loaded_and_unloaded(
     start_node: Callable[..., Any], open_page: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ):
@@ -241,7 +242,6 @@ def test_a_deletion_shows_what_remains(start_node: Callable[..., Any], open_page
         expect(page.get_by_role("alert").get_by_role("button")).to_contain_text("meshinfer rm owner/far")
 
 
-@pytest.mark.ci
 def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..., Any], open_page: Callable[..., Any]):
     node = start_node()
     arrive = node.run(trio.Event)
@@ -306,7 +306,6 @@ def test_a_model_that_has_lost_a_laptop_claims_no_reservation(
         expect(page.locator(".laptop", has_text=format_bytes(free - 100 * MIB))).to_have_count(1)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(("waits_for", "tags"), [("", 0), ("ben", 1)])
 def test_a_move_is_no_loss(start_node: Callable[..., Any], open_page: Callable[..., Any], waits_for: str, tags: int):
     node = start_node()
@@ -543,7 +542,6 @@ def test_a_new_secret_stays_and_a_long_name_leaves_room(
         expect(page.get_by_text("This is the key for")).to_have_text([re.compile("phone")])
 
 
-@pytest.mark.ci
 def test_a_person_signs_in_with_the_key_or_with_the_link_of_up(
     start_node: Callable[..., Any], open_page: Callable[..., Any]
 ):

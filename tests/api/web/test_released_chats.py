@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.api.web.conftest import Tab
@@ -15,6 +16,7 @@ from tests.releases.conftest import DATA
 from tests.tools.backend import Script
 
 
+@pytest.mark.ci
 def test_a_stored_chat_opens_and_goes_on(start_node: Callable[..., Any], tab: Tab):
     node = start_node()
     node.backend.take_images()

@@ -50,6 +50,7 @@ def says_loaded(agent: ScriptedAgent, *instances: dict[str, object]) -> None:
     agent.says("/loads", {"phase": "ready", "waits_for": "", "instance": instances[0]})
 
 
+@pytest.mark.ci
 def test_launch_starts_the_coding_agent_with_the_loaded_model(tmp_path: Path, agent: ScriptedAgent):
     says_loaded(agent, loaded("their/model"))
     install("claude", tmp_path)

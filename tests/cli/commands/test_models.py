@@ -43,6 +43,7 @@ def test_list_leads_with_what_is_here_and_what_fits(tmp_path: Path, agent: Scrip
     assert "GiB" in run(tmp_path, agent.url, "list", "--verbose").stdout.split("\n\n")[-1]
 
 
+@pytest.mark.ci
 def test_list_does_not_promise_tools_for_models_that_are_not_here(tmp_path: Path, unused_url: str):
     """Only a model's template tells whether it calls tools."""
     rows = json.loads(run(tmp_path, unused_url, "list", "--json").stdout)
@@ -88,6 +89,7 @@ def listed(*options: str) -> set[str]:
     return {row["id"] for row in json.loads(result.stdout)}
 
 
+@pytest.mark.ci
 def test_list_uses_the_agent_of_the_home(tmp_path: Path, agent: ScriptedAgent, unused_url: str):
     agent.says("/models", {"models": [{"model_id": "their/model", "node_ids": ["a"]}]})
 

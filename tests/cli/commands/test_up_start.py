@@ -13,6 +13,7 @@ from meshinfer.cli.agents.up_output import print_sign_in_link
 WITHOUT_LIBRARIES = "import sys; sys.modules['trio'] = None; from meshinfer.cli import main; main()"
 
 
+@pytest.mark.ci
 def test_first_message_appears_before_slow_imports(tmp_path: Path):
     command = [sys.executable, "-c", WITHOUT_LIBRARIES, "up", "--home", str(tmp_path)]
 

@@ -89,6 +89,7 @@ def test_being_offline_is_one_calm_line(unused_url: str, monkeypatch: pytest.Mon
     assert [(each.about, each.state, each.do) for each in machine.hub()] == [("offline", "good", "")]
 
 
+@pytest.mark.ci
 def test_without_an_agent_this_machine_is_checked(unused_url: str, tmp_path: Path):
     done = CliRunner().invoke(app, ["doctor", "--home", str(tmp_path), "--api", unused_url, "--json"])
 

@@ -242,6 +242,7 @@ def test_each_failed_part_is_a_line_with_its_log():
     assert report["logs"]["mlx-lm logits: mlx-lm"] == "last words"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("default", "same_tokens", "state", "text"),
     [

@@ -151,6 +151,7 @@ def test_a_model_that_fits_in_no_form_is_refused_before_its_download(machine: Ma
     assert machine.run("pull", "llama-3.3-70b:mlx").exit_code == 0
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("alias", "card", "form"),
     [
@@ -215,6 +216,7 @@ def test_the_note_names_nodes_that_need_llama_cpp_to_take_requests():
     assert chosen_form(ALIAS, mesh).note.endswith("names the other form.")
 
 
+@pytest.mark.ci
 def test_the_list_shows_the_form_that_a_pull_would_take(machine: Machine):
     (row,) = (row for row in json.loads(machine.run("models", "list", "--json").stdout) if row["alias"] == ALIAS)
     assert (row["id"], row["form"], row["size_bytes"]) == (GGUF, "gguf", FORMS[ALIAS][1].size_bytes)

@@ -51,6 +51,7 @@ def test_default_home_needs_no_option():
     assert home_option(default_home()) == home_option(None) == ""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("arguments", "advised"),
     [

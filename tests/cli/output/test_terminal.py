@@ -71,6 +71,7 @@ def test_rows_are_not_folded_in_a_pipe():
     assert row.count("because") == 3
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("force", ["", "1"])
 def test_log_has_a_line_per_step_and_no_animation(force: str):
     result = run(FORCE_COLOR=force)
@@ -92,6 +93,7 @@ def test_simple_terminal_shows_every_step():
     assert "\x1b" not in received
 
 
+@pytest.mark.ci
 @pytest.mark.posix("needs a pseudo-terminal")
 def test_no_color_is_respected():
     assert "\x1b[32m" in on_terminal()

@@ -49,6 +49,7 @@ def errors(found: np.ndarray, expected: np.ndarray) -> np.ndarray:
     return np.linalg.norm(found - expected, axis=1) / np.linalg.norm(expected, axis=1)
 
 
+@pytest.mark.ci
 def test_each_operation_gives_what_ggml_gives_on_any_threads() -> None:
     found = dict(trial_errors(LIBRARY, threads=1))
     assert all(error < TOLERANCE for error in found.values()), found
@@ -157,6 +158,7 @@ def test_a_weight_that_ggml_reads_gets_its_layout_back(kind: str) -> None:
         assert graph.error(LIBRARY, results, threads=1) == 0
 
 
+@pytest.mark.ci
 def test_each_type_of_a_file_follows_its_own_measurement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     choice = tuning.kernel_choice()
     monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path))

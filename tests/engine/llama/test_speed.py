@@ -27,6 +27,7 @@ MODELS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("model", MODELS.values(), ids=MODELS)
 def test_random_weights_give_finite_logits(tmp_path: Path, model: RandomModel) -> None:
     """A processor may take another time for infinities."""
@@ -42,6 +43,7 @@ def test_random_weights_give_finite_logits(tmp_path: Path, model: RandomModel) -
     assert logits.any()
 
 
+@pytest.mark.ci
 def test_each_kind_gets_its_rates_and_recurrences(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MESHINFER_THREADS", "1")
     monkeypatch.setattr(speed_schedule, "WORKING_SET_BYTES", 2**20)

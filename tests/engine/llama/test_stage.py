@@ -106,6 +106,7 @@ def test_draft_tokens_are_dropped_after_another_prompt_has_run(model: Model):
     np.testing.assert_allclose(logits_after([9] * 8), logits_after([]), atol=1e-4)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("exports", [False, True])
 @pytest.mark.parametrize(
     "recipe", slow_except(["qwen35", "qwen4exp", "glm5-next", "lfm3", "inkling2_loop", "mamba2", "rwkv7"], ["qwen4exp"])
@@ -174,6 +175,7 @@ def test_smaller_kv_formats_take_less_memory_and_give_the_same_first_token(model
     assert sizes[0] > sizes[1] > sizes[2]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("recipe", "keys", "used"),
     [

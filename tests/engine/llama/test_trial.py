@@ -47,12 +47,14 @@ def test_a_gpu_that_hangs_fails(fault: Path, monkeypatch: pytest.MonkeyPatch):
     assert trio.run(run_trial, GPU) == HANGS
 
 
+@pytest.mark.ci
 def test_a_full_gpu_gets_no_verdict(fault: Path):
     fault.write_text("full 0")
     with pytest.raises(OutOfMemory):
         trio.run(run_trial, GPU)
 
 
+@pytest.mark.ci
 def test_a_probe_that_aborts_is_a_fault(fault: Path):
     fault.write_text("abort 0")
     with pytest.raises(EngineFault, match="invalid device function"):

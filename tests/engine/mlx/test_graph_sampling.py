@@ -52,6 +52,7 @@ def inputs_of(rng: random.Random) -> list[SampleInput]:
     return inputs
 
 
+@pytest.mark.ci
 @on_a_cpu
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16], ids=["float32", "bfloat16 with ties"])
 def test_tokens_are_those_of_numpy(dtype: mx.Dtype):

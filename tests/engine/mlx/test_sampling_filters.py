@@ -73,6 +73,7 @@ def test_xtc_strikes_by_seed_and_index_also_in_greedy_decoding() -> None:
     assert tokens[50:60] == [greedy([2.0, 1.5, -9.0], index=index, xtc_probability=0.25) for index in range(50, 60)]
 
 
+@pytest.mark.ci
 def test_failover_and_speculative_decoding_keep_the_text(monkeypatch: pytest.MonkeyPatch) -> None:
     dry: dict[str, Any] = {"dry_multiplier": 2.0, "dry_allowed_length": 1, "dry_breakers": b"\x08"}
     sampling = Sampling(7, typical_p=0.8, xtc_probability=0.5, repetition_penalty=1.3, penalty_last_n=4, **dry)

@@ -122,6 +122,7 @@ def test_a_chart_shows_its_dates_and_percentages():
     assert ("Jan 2026", "31%") in rows_in(text)
 
 
+@pytest.mark.ci
 def test_a_sheet_may_have_as_many_cells_as_its_limit_says():
     sheet = SheetCells("a.xlsx", "Sales")
     for at in range(MAX_SHEET_CELLS):

@@ -37,6 +37,7 @@ def test_without_failures_no_answer_is_lost(monkeypatch: pytest.MonkeyPatch) -> 
     assert run["pause_seconds"]["worst"] >= run["pause_seconds"]["p50"] > 0
 
 
+@pytest.mark.ci
 def test_clients_wait_while_no_node_lives() -> None:
     run = simulate("--agents", "3", "--churn", "1")
     assert run["deaths"] == 3

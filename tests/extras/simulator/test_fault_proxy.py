@@ -102,6 +102,7 @@ async def test_drop_reads_everything_and_forwards_nothing() -> None:
         assert here.proxy.passed_bytes["up"] == 0
 
 
+@pytest.mark.ci
 @pytest.mark.posix("the proxy relies on the resets and socket buffers of Unix")
 async def test_a_stall_blocks_the_sender_and_loses_nothing() -> None:
     async with proxied_connection() as here:

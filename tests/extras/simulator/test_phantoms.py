@@ -90,6 +90,7 @@ def test_uplinks_and_downlinks_differ():
     assert any(max(pair) > 3 * min(pair) for pair in rates)
 
 
+@pytest.mark.ci
 def test_plan_for_a_thousand_nodes_stays_within_one_site():
     phantom = forty_sites(Random(8))
     assert len(phantom.nodes) == 1000

@@ -55,6 +55,7 @@ async def running(*work: list[NodeId]) -> AsyncGenerator[Laptop]:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.ci
 async def test_filler_begins_and_ends_with_the_work(autojump_clock: MockClock) -> None:
     async with running() as laptop:
         assert await laptop.datagrams_in(5) == 0

@@ -141,6 +141,7 @@ async def test_an_ordinary_link_raises_no_alarm(autojump_clock: MockClock, radio
     assert [faults(each) for each in await check(radio, seed)] == [(False, False, False)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_both_ends_of_each_link_are_found_to_doze(autojump_clock: MockClock, seed: int) -> None:
     reports = await check(DOZING, seed, nodes=(ANNA, BEN, CARL))
@@ -152,6 +153,7 @@ async def test_a_wired_end_is_never_said_to_doze(autojump_clock: MockClock) -> N
     assert [faults(each) for each in await check(DOZING, wired=(ANNA,))] == [(False, True, False)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize(("seconds", "period"), [(0.07, 0.524), (0.09, 1.5)])
 async def test_periodic_pauses_are_found_and_not_taken_for_dozing(
@@ -185,6 +187,7 @@ async def test_a_neighbour_that_is_lost_yields_no_verdict(autojump_clock: MockCl
     assert (report.is_measured, report.peer.doze_seconds) == (False, 0)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("after_seconds", [0.0, 2.0, 5.0])
 async def test_a_busy_mesh_yields_no_verdict(autojump_clock: MockClock, after_seconds: float) -> None:
     def topology() -> SimpleNamespace:
@@ -194,6 +197,7 @@ async def test_a_busy_mesh_yields_no_verdict(autojump_clock: MockClock, after_se
     assert not report.is_measured
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("share", [0.01, 0.03, 0.1, 0.3])
 def test_random_pauses_are_rarely_taken_for_periodic_ones(share: float) -> None:
     def series(rng: random.Random) -> list[RoundTrip]:

@@ -66,6 +66,7 @@ def only_headers_were_read(hub: HubServer) -> bool:
     return all(span.partition("-")[2] for span in spans)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("changes", "extras", "reason"),
     [
@@ -106,6 +107,7 @@ def test_safetensors_are_refused_before_their_download(hub: HubServer, tmp_path:
     assert not store.unfinished()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["tiny-PLE-Q4_K_M.gguf", "rows-Q4_K_M.gguf"])
 def test_a_table_is_not_taken_for_the_model(
     store: ModelStore, hub: HubServer, model: Path, tmp_path: Path, name: str

@@ -63,6 +63,7 @@ def test_an_embedding_model_takes_no_projector(files: dict[str, Path]) -> None:
     assert "embeddings" in projector.refusal(replace(model, metadata={**model.metadata, "qwen35.pooling_type": 3}))
 
 
+@pytest.mark.ci
 def test_a_plan_knows_the_projector_and_only_its_spans_have_its_tensors(
     store: ModelStore, files: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:

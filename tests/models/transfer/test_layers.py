@@ -290,6 +290,7 @@ async def test_the_last_holder_is_lost(nodes: dict[NodeId, Node]) -> None:
         await ben.fetch(info, 0, 1)
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("autojump_clock")
 async def test_the_last_holder_is_lost_while_it_is_asked(nodes: dict[NodeId, Node]) -> None:
     anna, ben, chris = named(nodes, "anna", "ben", "chris")

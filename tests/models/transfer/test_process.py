@@ -74,6 +74,7 @@ async def test_layers_come_from_process_to_process(nodes: tuple[Node, Node, Mode
     assert (part.files / "model.safetensors").read_bytes() == (anna.store.path(TINY) / "model.safetensors").read_bytes()
 
 
+@pytest.mark.ci
 @pytest.mark.posix("Wine shows the /proc of its host")
 @pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="needs the priorities of sessions that Linux has")
 @pytest.mark.parametrize("is_spare", [False, True])

@@ -76,6 +76,7 @@ async def test_only_one_laptop_downloads(starts: tuple[int, ...], autojump_clock
     assert sum(room.downloaded.values()) < 1.02 * SIZE
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("fault", "finished"), [((200,), "bc"), ((1e6, SIZE // 10), "abc")], ids=["leaves", "offline"])
 async def test_one_laptop_takes_over_from_a_lost_leader(
     fault: tuple[float, ...], finished: str, autojump_clock

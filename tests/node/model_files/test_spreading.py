@@ -240,6 +240,7 @@ async def test_each_node_gets_its_share_and_the_hub_sends_each_file_once(
     assert indexed.index == part.index
 
 
+@pytest.mark.ci
 async def test_a_gguf_file_larger_than_the_disk_is_spread_in_windows(
     hub: HubServer, nodes: dict[NodeId, Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,6 +281,7 @@ async def test_the_ranks_of_a_tensor_group_get_their_shares(
     assert hub.served == []
 
 
+@pytest.mark.ci
 async def test_a_lost_node_is_replaced_and_only_its_files_come_again(hub: HubServer, nodes: dict[NodeId, Node]) -> None:
     anna = node(nodes, "anna")
     await anna.spreading.spread(MODEL, lambda _: None)

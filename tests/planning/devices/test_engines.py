@@ -320,6 +320,7 @@ def test_experts_from_the_disk_cost_waits_uploads_and_conversions():
     assert beyond_reading(pc, "q4_k") > beyond_reading(pc, "q4g32") + 1e-3 > beyond_reading(mac, "q4g32") + 2e-3
 
 
+@pytest.mark.ci
 def test_experts_stay_on_the_disk_only_on_request_and_only_as_many_as_needed():
     assert "It would run with --experts-on-disk" in refusal(HUGE, MAC, PC, LAPTOP)
     assert "--experts-on-disk" not in refusal(LARGE, PC)
@@ -458,6 +459,7 @@ def optimum(problem: Problem) -> float:
     return min(times)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "seeds", [range(12), pytest.param(range(12, 400), marks=pytest.mark.slow)], ids=["some", "many"]
 )

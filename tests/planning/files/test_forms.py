@@ -101,6 +101,7 @@ def test_llama_cpp_is_offered_beside_an_idle_gpu(idle_gpu_bytes: int | None, nee
     assert bool(placed(SMALL, node)[1]) == bool(needs_llama)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("gib", "tag", "bits", "from_disk"),
     [

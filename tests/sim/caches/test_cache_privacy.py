@@ -53,6 +53,7 @@ async def cached_tokens(cluster: Cluster, origin: SimNode, *, stores_cache: bool
     return tokens[0].cached_tokens
 
 
+@pytest.mark.ci
 def test_a_cleared_conversation_is_gone_from_disks_and_memory() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
@@ -158,6 +159,7 @@ def test_the_switch_of_the_mesh_survives_restarts_reaches_new_nodes_and_is_undon
     play(scenario)
 
 
+@pytest.mark.ci
 def test_nothing_is_stored_of_a_private_request_or_of_one_at_a_node_that_is_off() -> None:
     async def scenario(cluster: Cluster) -> None:
         off, on, _ = cluster.nodes

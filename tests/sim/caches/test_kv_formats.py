@@ -44,6 +44,7 @@ def test_a_growing_pool_gets_8_bits_last_and_keeps_its_runner() -> None:
     simulate(cluster_of(), scenario, 1)
 
 
+@pytest.mark.ci
 def test_another_node_comes_before_8_bits_and_its_loss_brings_them() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, other = cluster.nodes

@@ -44,6 +44,7 @@ async def answers(cluster: Cluster, node: SimNode, length: int, tokens: int, wor
     return await cluster.ask(node, request) == exact_answer(prompt, 7, tokens)
 
 
+@pytest.mark.ci
 def test_a_pool_grows_on_the_same_runners_and_then_on_more_nodes() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]

@@ -101,6 +101,7 @@ async def test_latest_conversation_comes_first_and_parents_before_children(autoj
         assert not taker.block_store.entries(KIND.model_digest, range(4, 8))
 
 
+@pytest.mark.ci
 async def test_replicas_give_way_only_while_a_prompt_fills_the_network(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +137,7 @@ async def test_overlapping_blocks_count_once_in_the_lag(autojump_clock: MockCloc
         assert pull.behind_tokens == 300
 
 
+@pytest.mark.ci
 async def test_long_lists_and_large_blocks_come_in_several_messages(autojump_clock: MockClock) -> None:
     del autojump_clock
     async with following() as (cluster, source, backup, replica):
@@ -268,6 +270,7 @@ async def test_node_whose_cache_is_off_gets_no_replica(autojump_clock: MockClock
         assert chunks(cluster, source) == 0
 
 
+@pytest.mark.ci
 async def test_backups_are_not_computed_on_the_event_loop(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -302,6 +305,7 @@ async def test_lag_follows_both_stores_during_a_batch(
         await cluster.until(lambda: replica.lag == (640, 512), 3)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("gap_seconds", [2, 20, 70])
 async def test_replica_resumes_after_a_network_gap(gap_seconds: float, autojump_clock: MockClock) -> None:
     del autojump_clock

@@ -56,6 +56,7 @@ async def chat(cluster: Cluster, deadline_seconds: float = 120, origin: SimNode 
     assert await cluster.ask(origin or cluster.nodes[0], request) == exact_answer((5,), 7, 3)
 
 
+@pytest.mark.ci
 async def test_a_new_request_outwaits_a_stall_of_the_last_other_node(autojump_clock: MockClock) -> None:
     async with room(3) as cluster:
         cluster.kill(cluster.nodes[2])
@@ -143,6 +144,7 @@ async def test_reading_files_outwaits_a_stall_of_their_node(autojump_clock: Mock
         assert info.card == cluster.model
 
 
+@pytest.mark.ci
 async def test_a_node_that_stays_silent_is_named(autojump_clock: MockClock) -> None:
     async with room() as cluster, second_stall(cluster, 600):
         with pytest.raises(NodeAway, match="node1"):

@@ -103,6 +103,7 @@ async def first_holder(home: Household) -> SimNode:
     return node
 
 
+@pytest.mark.ci
 async def test_only_the_first_load_waits_for_a_check(autojump_clock: MockClock):
     async with household(2) as home:
         await home.ask(on_token=lambda _: None if home.checks() == 2 else pytest.fail("a token before the checks"))
@@ -141,6 +142,7 @@ async def test_a_fault_costs_only_that_model_on_that_gpu(autojump_clock: MockClo
         await home.cluster.ask(node, home.cluster.request(PROMPT, 2, deadline_seconds=60.0, model_id=OTHER.model_id))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("remedy", ["a laptop", "trust"])
 async def test_a_model_that_fits_nowhere_else_is_refused_with_the_remedy(remedy: str, autojump_clock: MockClock):
     async with household(2) as home:
@@ -159,6 +161,7 @@ async def test_a_model_that_fits_nowhere_else_is_refused_with_the_remedy(remedy:
         assert (node in home.holders()) == (remedy == "trust")
 
 
+@pytest.mark.ci
 async def test_a_verdict_ends_the_responses_that_the_gpu_has_computed(autojump_clock: MockClock):
     async with household(3) as home, trio.open_nursery() as nursery:
         await home.ask()
@@ -183,6 +186,7 @@ async def test_a_seat_on_a_faulty_gpu_fails_even_if_the_card_does_not_list_the_f
             await home.ask(on_token=lambda _: pytest.fail("a token of the faulty GPU"))
 
 
+@pytest.mark.ci
 async def test_a_backup_is_checked_in_advance_so_that_a_failover_does_not_wait(autojump_clock: MockClock):
     async with household(3) as home:
         await home.ask()
@@ -207,6 +211,7 @@ async def test_a_failover_waits_for_a_check_that_has_not_run(autojump_clock: Moc
         assert faults(taker)
 
 
+@pytest.mark.ci
 async def test_a_standby_that_fails_its_check_clears_no_cache(autojump_clock: MockClock):
     async with household(3, standby=True) as home:
         await home.ask()
@@ -217,6 +222,7 @@ async def test_a_standby_that_fails_its_check_clears_no_cache(autojump_clock: Mo
         assert spare.services.this_node.own_card().cache_rules == rules
 
 
+@pytest.mark.ci
 async def test_a_check_that_cannot_run_is_no_verdict_and_delays_only_one_load(autojump_clock: MockClock):
     async with household(2) as home:
         for gpu in home.cluster.gpus.values():

@@ -116,6 +116,7 @@ HEAVY = model_card(layer_bytes=(8 * MIB,) * 8, kv_elements_per_token=1536)
 """It takes two nodes to serve one session of 256 tokens, and three to serve four."""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_repair_reserves_fewer_sessions_if_memory_is_short(concurrency: int) -> None:
     """The origin would reserve four sessions. The answer does not wait for the lost nodes to come back."""

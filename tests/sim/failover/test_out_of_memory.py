@@ -79,6 +79,7 @@ def test_a_lone_node_goes_on_with_a_smaller_pool(from_token: int) -> None:
     play(1, lambda: 60 * MIB, from_token, story)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("from_token", [0, 10], ids=["loading", "answering"])
 def test_layers_move_to_other_nodes(from_token: int) -> None:
     async def story(cluster: Cluster) -> None:

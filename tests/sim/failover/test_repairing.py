@@ -44,6 +44,7 @@ async def placed_without_its_planner(cluster: Cluster) -> tuple[dict[NodeId, Sim
     return members, planner, others
 
 
+@pytest.mark.ci
 def test_people_are_told_of_models_and_nodes_only(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, lost, leaver = cluster.nodes
@@ -109,6 +110,7 @@ def test_seat_of_a_crashing_runner_moves_to_another_node_without_requests() -> N
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 5)
 
 
+@pytest.mark.ci
 def test_parallel_requests_place_a_lost_instance_once() -> None:
     """The planner handles them one by one. The view does not show the new epoch yet when the second one is handled."""
 
@@ -283,6 +285,7 @@ def test_repair_waiting_for_silent_nodes_does_not_delay_other_models() -> None:
     simulate(Cluster(random.Random(1), others=models), scenario, 3)
 
 
+@pytest.mark.ci
 def test_dead_link_during_the_first_steps_is_detected_within_seconds() -> None:
     """No socket breaks, and the first stage waits 30 s for the first steps. But its agent's pings use the same link."""
 
@@ -304,6 +307,7 @@ def test_dead_link_during_the_first_steps_is_detected_within_seconds() -> None:
     simulate(Cluster(random.Random(1), memory_bytes=NODE_BYTES), scenario, 6)
 
 
+@pytest.mark.ci
 def test_spare_runner_is_kept_for_a_failed_seat_during_its_backoff() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]

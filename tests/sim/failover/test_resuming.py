@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import pytest
 import trio
 
 from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
@@ -19,6 +20,7 @@ SLEEPS_SECONDS = 4.0
 """The other nodes need three seconds to repair the instance."""
 
 
+@pytest.mark.ci
 def test_resuming_node_does_not_replace_an_instance_that_others_have_repaired(monkeypatch) -> None:
     """Simulated nodes share one clock, so the test sets when the node resumes, and cuts its network until then."""
     resumes_at: dict[str, float] = {}

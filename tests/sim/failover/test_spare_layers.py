@@ -60,6 +60,7 @@ def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spare_layers, "UNKNOWN_KEPT_SECONDS", 20.0)
 
 
+@pytest.mark.ci
 async def test_layers_that_no_repair_could_use_are_shown_and_then_freed(autojump_clock: MockClock) -> None:
     del autojump_clock
     async with needing_two_of(2) as (_, keeper):
@@ -75,6 +76,7 @@ async def test_layers_that_no_repair_could_use_are_shown_and_then_freed(autojump
         assert not await keeper.spares.missing(keeper.placement)
 
 
+@pytest.mark.ci
 async def test_the_last_copy_stays(autojump_clock: MockClock) -> None:
     del autojump_clock
     async with needing_two_of(2) as (mesh, keeper):

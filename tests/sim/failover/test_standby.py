@@ -121,6 +121,7 @@ async def test_a_failover_to_a_standby_cancels_a_speed_probe(autojump_clock: Moc
     assert still_running == 0
 
 
+@pytest.mark.ci
 async def test_a_standby_is_warmed_up_and_is_no_seat(autojump_clock: MockClock) -> None:
     async with served(3, 2) as case:
         await case.loaded(2)
@@ -220,6 +221,7 @@ async def test_backups_are_not_reviewed_while_nothing_changes(
         assert review.call_count <= len(case.cluster.nodes), "at most the review after a reading of the battery"
 
 
+@pytest.mark.ci
 async def test_an_idle_node_that_joins_takes_the_standby_over(autojump_clock: MockClock) -> None:
     async with served(2, 2) as case:
         await case.loaded()

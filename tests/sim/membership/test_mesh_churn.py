@@ -123,6 +123,7 @@ async def test_slow_node_does_not_count_as_lost_while_it_answers(autojump_clock,
         await sim.wait(lambda: sim.all_see(rest, by=rest), STOPPED_SECONDS)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("breaks", [False, True])
 async def test_flapping_link_loses_no_node(autojump_clock, tmp_path: Path, breaks: bool) -> None:
     network = SimNetwork(latency_seconds=0.002)

@@ -18,6 +18,7 @@ from tests.sim.whole_agents import simulate
 QUICK, SLOW = 100e6, 4e6
 
 
+@pytest.mark.ci
 def test_frames_update_only_the_link_from_their_sender() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin, everyone = cluster.nodes[0], [node.node_id for node in cluster.nodes]

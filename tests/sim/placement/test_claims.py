@@ -138,6 +138,7 @@ def test_a_batch_does_not_starve(busy: int, waited_turns: int, monkeypatch: pyte
     play(household := Household(1), scenario)
 
 
+@pytest.mark.ci
 def test_a_batch_that_waits_for_a_long_response_holds_others_back_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
     turn_seconds = 4
     monkeypatch.setattr("meshinfer.placement.claims._TURN_SECONDS", (turn_seconds, turn_seconds))

@@ -50,6 +50,7 @@ def loaded(node: SimNode) -> set[ModelId]:
     return {each.placement.model_id for each in node.instances() if each.state == "ready"}
 
 
+@pytest.mark.ci
 def test_the_least_recently_used_model_makes_way_on_any_node() -> None:
     async def scenario(cluster: Cluster) -> None:
         one, other = cluster.nodes

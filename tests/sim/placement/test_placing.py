@@ -50,6 +50,7 @@ def holders_and_others(cluster: Cluster, instance: Instance) -> tuple[list[SimNo
     return holders, [node for node in cluster.nodes if node not in holders]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("after_seconds", [0.0005, 0.002])
 def test_node_leaves_even_if_its_instance_is_deleted_meanwhile(after_seconds: float) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -204,6 +205,7 @@ def test_silent_nodes_are_left_out_and_named_in_the_error() -> None:
     simulate(scenario, 12)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("planner_holds", [True, False])
 def test_instance_replaced_by_a_failed_commit_is_not_returned(planner_holds: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -451,6 +453,7 @@ def test_a_replacement_can_reserve_less() -> None:
     simulate(scenario, 3)
 
 
+@pytest.mark.ci
 def test_replacement_uses_the_memory_of_all_running_instances_and_answers_go_on() -> None:
     async def scenario(cluster: Cluster) -> None:
         before = await one_ready(cluster)

@@ -20,6 +20,7 @@ from tests.sim.whole_agents import simulate
 SMALL = model_card((MIB,) * 2, model_id=ModelId("phantom/small"), digest="5a11")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("victim", [0, 1], ids=["first stage", "last stage"])
 def test_next_epoch_has_the_draft_model_again(victim: int) -> None:
     async def scenario(cluster: Cluster) -> None:

@@ -58,6 +58,7 @@ def test_documents_between_chats_change_the_cuts_once(origin: int) -> None:
     run_repeatably(main, 1)
 
 
+@pytest.mark.ci
 def test_a_model_that_fits_stays_whole_and_every_node_knows_its_workload() -> None:
     async def main() -> None:
         mesh = TimedMesh((SimLaptop(1.6), SimLaptop(2.0)), CABLE, disk_cache=False)

@@ -23,6 +23,7 @@ from tests.sim.whole_agents import simulate
 SMALL = replace(model_card(layer_bytes=(2 * MIB,) * 6), model_id=ModelId("phantom/small"), digest="5a" * 24)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", slow_except([1, 5, 7, 11], [1]))
 def test_both_models_are_placed_if_both_fit(seed: int) -> None:
     """With these seeds, a node refuses one planner a seat, since the other has just leased the memory there."""

@@ -162,6 +162,7 @@ async def test_an_impossible_encoder_does_not_wait_for_chats(autojump_clock: tri
                 await origin.services.sessions.image_layouts(cluster.model.model_id, WORKLOAD, [(4, 1)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seat", [0, pytest.param(1, marks=slow), pytest.param(2, marks=slow)])
 @pytest.mark.parametrize("moment", ["encoding", pytest.param("decode", marks=slow)])
 async def test_a_response_continues_whichever_stage_is_lost(

@@ -217,6 +217,7 @@ def test_short_answer_does_not_reduce_the_context_of_a_long_one() -> None:
     whole_agents.simulate(Cluster(random.Random(1), model=model), scenario, 3)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_killed_runner_is_replaced_without_a_request(seed: int) -> None:
@@ -510,6 +511,7 @@ def test_answer_avoids_a_stage_that_its_origin_cannot_reach(seed: int) -> None:
     simulate(scenario, seed, count=4)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_begun_answer_waits_for_memory_and_reports_that_it_waits(seed: int) -> None:
@@ -545,6 +547,7 @@ def test_begun_answer_waits_for_memory_and_reports_that_it_waits(seed: int) -> N
     simulate(scenario, seed, count=2)
 
 
+@pytest.mark.ci
 @given(seeds)
 @few
 def test_channel_for_another_epoch_is_refused(seed: int) -> None:

@@ -84,6 +84,7 @@ def test_what_cannot_be_compiled_is_refused_with_the_reason(kind: Any, source: s
         grammar_of(kind, source)
 
 
+@pytest.mark.ci
 def test_deep_schema_does_not_end_the_process():
     chain = {f"d{index}": {"items": {"$ref": f"#/$defs/d{index + 1}"}} for index in range(2500)}
     schema = {"$ref": "#/$defs/d0", "$defs": chain | {"d2500": {}}}

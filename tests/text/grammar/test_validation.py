@@ -53,6 +53,7 @@ def test_a_reference_reads_no_file_and_costs_only_itself(tmp_path: Path):
         require_checkable(source, "f")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [20, 900])
 def test_errors_that_multiply_stay_out_of_this_process(count: int):
     branches = {"anyOf": [{"type": "boolean", "not": {}}] * count}

@@ -50,6 +50,7 @@ def test_only_new_messages_are_tokenized_and_clients_share_none() -> None:
     assert asked == ["a", "a a", ""]
 
 
+@pytest.mark.ci
 def test_real_templates_get_the_same_ids() -> None:
     chat = [{"role": role, "content": f" {role} <s>é\n"} for role in ("system", "user", "assistant", "user")]
     for name in template_names()[::6]:

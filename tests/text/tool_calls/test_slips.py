@@ -78,6 +78,7 @@ def test_needless_quotes_and_wrappers_are_removed(form: CallFormat) -> None:
     assert read(form, call(form, {"arguments": VALUE}), declared).calls == [{"arguments": VALUE}]
 
 
+@pytest.mark.ci
 @every_form
 def test_no_missing_or_misspelt_tag_changes_an_argument(form: CallFormat) -> None:
     tools = [{"function": {"name": "f", "parameters": {**TOOLS[0]["function"]["parameters"], "required": [*VALUE]}}}]

@@ -118,6 +118,7 @@ def check_model(stage, kv_format):
     assert error < {"f16": 0.004, "q8": 0.05}[kv_format]
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("either_path")
 @pytest.mark.parametrize("kv_format", FORMATS)
 @pytest.mark.parametrize("name", ["llama-sliding", "deepseek_v3", "qwen3_next"])

@@ -63,6 +63,7 @@ def logits_in_steps(stage: Stage, edges: Sequence[int], cache: Cache | None = No
     return np.concatenate([np.array(stage(TOKENS[:, start:end], (), cache)[0]) for start, end in pairwise(edges)])
 
 
+@pytest.mark.ci
 def test_logits_do_not_depend_on_the_length_of_the_steps(stage: Stage) -> None:
     choose_decode_precision(stage.model)
     edges = 0, 1, 2, 5, 30, 250, 254, 255, 256, 257, 273, 1018, 1022, 1027, 1028, 1037, 1060
@@ -111,5 +112,6 @@ def test_a_tensor_shard_decodes_in_the_precision_of_the_whole(tmp_path: Path) ->
     assert is_batch_invariant(shard.stage.model)
 
 
+@pytest.mark.ci
 def test_sliding_windows_are_not_invariant(tmp_path: Path) -> None:
     assert not is_batch_invariant(loaded(k_quant_stored("gemma2", tmp_path / "windows")).model)

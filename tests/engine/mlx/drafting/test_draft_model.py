@@ -89,6 +89,7 @@ def test_a_draft_that_is_always_wrong_is_hardly_asked():
     assert guesses(pipeline) < 50
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("sampling", [GREEDY, PENALISED], ids=["greedy", "penalised"])
 def test_it_sees_a_window_of_a_long_text(sampling: Sampling, monkeypatch: pytest.MonkeyPatch):
     fix_draft_length(monkeypatch, 3)

@@ -34,6 +34,7 @@ def model_with(kind: str, rows: int = ROWS) -> ModelParts:
     return ModelParts.of(model)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["tied", "quantised", "blocks"])
 def test_frequent_and_special_tokens_keep_their_logits(kind: str) -> None:
     model, hidden = model_with(kind), mx.random.normal((1, WIDTH), key=mx.random.key(0))

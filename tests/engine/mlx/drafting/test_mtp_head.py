@@ -110,6 +110,7 @@ def drafts_as_trained(directory: Path, tokens: Sequence[int], start: int, count:
     return drafted
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("window", [pytest.param(2048, marks=pytest.mark.slow), 32])
 @pytest.mark.parametrize("name", ["qwen3_5", pytest.param("glm_moe_dsa", marks=pytest.mark.slow)])
 def test_a_head_is_fed_as_in_training(name: str, window: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

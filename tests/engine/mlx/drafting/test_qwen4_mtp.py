@@ -89,6 +89,7 @@ def test_it_drafts_as_mlx_vlm_does(cuts: tuple[int, ...], bits: int, tmp_path: P
         assert drafted == drafts_of_mlx_vlm(whole.language_model, drafter, tokens, most)
 
 
+@pytest.mark.ci
 def test_a_separate_head_equals_the_embedded_one(tmp_path: Path):
     write_with_head(tmp_path / "model", tmp_path / "head", 4)
     model, head = (describe_model(tmp_path / name, ModelId(name)) for name in ("model", "head"))

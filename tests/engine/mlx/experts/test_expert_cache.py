@@ -283,6 +283,7 @@ def test_waves_on_a_gpu_have_the_rows_of_its_batched_kernel(
     assert (counts(seat).hits, counts(seat).misses) == (slots, 2 * 128 - slots)
 
 
+@pytest.mark.ci
 def test_waves_of_mlx_vlm_qualify_for_metals_batched_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     slots, experts, product, rows = 64, 256, mx.gather_qmm, list[tuple[int, bool]]()
     vlm_models.write_model(tmp_path, "qwen4_moe", bits=4, num_experts=experts, num_experts_per_tok=8)

@@ -227,6 +227,7 @@ def test_counts_in_the_header_are_limited(tmp_path: Path) -> None:
 # --- the real model -------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_the_real_model_has_its_config_and_tokenizer(smollm2: Path) -> None:
     config = json.loads((smollm2 / "config.json").read_text())
     assert (config["num_hidden_layers"], config["vocab_size"], config["tie_word_embeddings"]) == (30, 49152, True)

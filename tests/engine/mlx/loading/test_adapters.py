@@ -68,6 +68,7 @@ def logits(directory: Path, cuts: tuple[int, ...] = ()) -> mx.array:
     return carried[0].reshape(-1, carried[0].shape[-1])[-1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("name", "settings", "kind", "keys"),
     [

@@ -51,6 +51,7 @@ def test_card_matches_the_weights_of_seats(name: str, tmp_path: Path) -> None:
             assert holds <= promised <= holds + more, f"{name} [{start}, {end}) {wide}"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(CONFIGS, USUAL))
 def test_card_matches_the_size_of_caches(name: str, tmp_path: Path) -> None:
     """Compares with the caches after a real run, whose length is a multiple of mlx-lm's allocation block."""
@@ -215,6 +216,7 @@ def test_truncated_model_has_no_card(tmp_path: Path) -> None:
         describe_model(tmp_path, NAME)
 
 
+@pytest.mark.ci
 def test_structure_reports_the_caches_in_use(tmp_path: Path) -> None:
     """`describe` relies on this: exactly the caches that `Structure` reports contain arrays after a run."""
     for name in CONFIGS:

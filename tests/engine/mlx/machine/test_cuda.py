@@ -70,6 +70,7 @@ def test_describing_a_model_takes_no_gpu_if_the_cpu_build_is_there() -> None:
     assert not cuda.use_cuda()
 
 
+@pytest.mark.ci
 def test_without_a_driver_the_engine_loads_the_cpu_build_from_the_cache(fakes: Path) -> None:
     fake_gpus(fakes, ["No devices were found"], exit_code=6)
     installed, spare = nvidia.mlx_library(), spare_mlx() / "lib" / "libmlx.so"

@@ -101,6 +101,7 @@ def libraries(directory: Path) -> list[Path]:
 # --- building -------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 @linux
 @has_library
 def test_processes_that_start_together_build_once(kernels: Path, compiler: Path) -> None:
@@ -112,6 +113,7 @@ def test_processes_that_start_together_build_once(kernels: Path, compiler: Path)
     assert len(calls.read_text().splitlines()) == len(UNITS) + 1, "each file is compiled once, then all are linked"
 
 
+@pytest.mark.ci
 @linux
 @has_library
 def test_another_environment_compiles_nothing(
@@ -126,6 +128,7 @@ def test_another_environment_compiles_nothing(
     assert not calls.exists()
 
 
+@pytest.mark.ci
 @linux
 @has_library
 def test_a_library_that_crashes_gives_way_to_the_next_level(kernels: Path, compiler: Path, tmp_path: Path) -> None:
@@ -179,6 +182,7 @@ def test_a_compiler_that_fails_is_told_and_leaves_nothing(kernels: Path, compile
     assert libraries(kernels) == []
 
 
+@pytest.mark.ci
 @linux
 @has_library
 def test_a_compiler_that_does_not_know_vnni_builds_the_next_level(

@@ -101,12 +101,14 @@ def test_hybrid_gguf_models_are_captured(name, tmp_path):
     assert compare(stage, steps=12) == [False] + [True] * 11
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["gemma3_text", "lfm2", "qwen3_next", "nemotron_h", "falcon_h1"])
 @pytest.mark.parametrize("layer", range(3))
 def test_shadows_are_captured(name, layer):
     assert compare(Stage(make_model(name), layer, layer + 1)) == [False] + [True] * 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kv_format", ["f16", "q8"])
 @pytest.mark.parametrize(("name", "layers"), [("gemma3_text", (1, 2)), ("gemma3n", (0, 6)), ("gpt_oss", (0, 6))])
 def test_every_kv_format_is_captured(name, layers, kv_format):
@@ -136,6 +138,7 @@ def test_latent_attention_takes_usual_steps():
     assert not any(compare(Stage(make_model("deepseek_v3"), 0, 5)))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("after", [1, 3], ids=["before the capture", "between runs"])
 @pytest.mark.parametrize(
     ("name", "take"),

@@ -105,6 +105,7 @@ def error_of(model: Reference, prompts: Sequence[Prompt], logits: mx.array) -> f
     return float(mx.abs(logits - mx.stack([model.logits(prompt, FURTHER) for prompt in prompts])).max())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in MAIN else pytest.mark.slow) for name in RECIPES]
 )

@@ -81,6 +81,7 @@ def next_step(instance: Instance, record: OpenSession) -> None:
     instance.work(lambda: len(instance.tokens(record)) == count)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("stages", "parts"), [(1, PARTS), (2, [1, 1, 3, 4, 8, 3])])
 def test_decode_is_submitted_in_parts_that_do_not_block(stages: int, parts: list[int], monkeypatch: pytest.MonkeyPatch):
     instance, on_cpu = Instance("qwen3_moe", [True] * stages), Instance("qwen3_moe", [False])
@@ -106,6 +107,7 @@ def test_a_limit_of_the_user_wins(monkeypatch: pytest.MonkeyPatch):
     assert not step_parts.decode_buffer_limits()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("kv_format", "spare_bytes", "is_short"), [("f32", 0, False), ("f32", -1, True), ("q8", 1000, True)]
 )

@@ -89,6 +89,7 @@ def test_logits_are_those_of_mlx_vlm(name: str, tmp_path: Path):
     assert outcome == listed()[name]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except(sorted(_GENERAL_TYPES), ["qwen3_5_text"]))
 def test_a_mac_gets_the_same_logits_and_cuts(name: str, tmp_path: Path):
     with as_on_a_mac():
@@ -105,6 +106,7 @@ def products(stage: Stage, rows: int) -> int:
     return len(re.findall(r'label ="(\w*(?:Matmul|MM|Linear|Experts))"', graph.getvalue()))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", slow_except([name for name, each in listed().items() if each.batches], ["mistral5"]))
 def test_a_mac_multiplies_the_rows_of_a_batch_together(name: str, tmp_path: Path):
     """The planner predicts that sessions share the time for reading the weights."""

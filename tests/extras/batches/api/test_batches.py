@@ -104,6 +104,7 @@ async def test_embeddings_outwait_a_short_queue(tmp_path: Path):
             assert [one["embedding"] for one in each["response"]["body"]["data"]] == [[3, 4, 3, 0.5], [3, 4, 4, 0.5]]
 
 
+@pytest.mark.ci
 async def test_long_lines_of_many_batches_are_read_in_turn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(budget, "_POOL_BYTES", 4 * MIB)
     monkeypatch.setattr(job, "LINES_AT_ONCE", 4)
@@ -391,6 +392,7 @@ async def test_waiting_lines_delay_no_other_result(tmp_path: Path, monkeypatch: 
         assert (await when(server, batch)).request_counts.completed == 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["Clerk:latest", MODEL])
 async def test_a_name_that_a_batch_uses_is_not_deleted(tmp_path: Path, name: str):
     async with room(tmp_path, 1) as nodes:
@@ -406,6 +408,7 @@ async def test_a_name_that_a_batch_uses_is_not_deleted(tmp_path: Path, name: str
         assert (await server.http("DELETE", f"/models/{name}")).status_code == 200
 
 
+@pytest.mark.ci
 async def test_a_batch_of_a_private_model_waits_for_its_sender_and_uses_no_namesake(tmp_path: Path):
     async with room(tmp_path) as nodes:
         (sender, other), network = nodes.servers, nodes.cluster.network

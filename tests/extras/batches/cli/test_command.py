@@ -112,6 +112,7 @@ async def test_a_row_that_violates_its_schema_fails(desk: Desk, monkeypatch: pyt
     assert "violates its schema" in desk.results()[3]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("content", "option", "sent"),
     [
@@ -263,6 +264,7 @@ async def test_a_file_names_its_running_or_newest_batch(desk: Desk):
     assert "already ended" in (await desk.batch("cancel", desk.file)).stderr
 
 
+@pytest.mark.ci
 async def test_rows_that_expire_go_on_in_a_new_batch(desk: Desk, monkeypatch: pytest.MonkeyPatch):
     outcome, held = served_job.BatchJob._outcome, list[Any]()
 
@@ -415,6 +417,7 @@ async def test_a_trial_prints_responses_and_leaves_nothing(desk: Desk):
     assert ([*desk.file.parent.glob("*.results*")], await desk.leftovers()) == ([], [])
 
 
+@pytest.mark.ci
 async def test_a_workbook_is_collected_as_a_workbook(desk: Desk, requests: list[Any]):
     (file := desk.file.with_name("in.xlsx")).write_bytes(xlsx(Notes=[["a"], ["b"]], Data=[["text"], ["good"]]))
     started = await desk.batch(MODEL, file, "{text}", "--detach")
@@ -449,6 +452,7 @@ async def test_a_forgotten_word_is_named(desk: Desk, tmp_path: Path):
         assert (bool(result.exit_code), said in result.stderr) == (True, True), result.stderr
 
 
+@pytest.mark.ci
 def test_a_folder_is_read_one_file_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     assert folder._MOST_MESSAGE_BYTES < _MAX_LINE_BYTES
     monkeypatch.setattr(folder, "_MOST_MESSAGE_BYTES", 60_000)
