@@ -114,6 +114,8 @@ class Model:
     subject: Subject
     directory: Path
     layers: int = LAYERS
+    gpu: str = ""
+    """The device of llama.cpp that computes all layers. Empty: the engine's usual one."""
 
     def greedy(self, prompt: Sequence[int], count: int) -> list[int]:
         return self.subject.greedy(self.directory, prompt, count)
@@ -163,7 +165,7 @@ class Pipeline:
     ) -> None:
         edges = enumerate(itertools.pairwise([0, *cuts, model.layers]))
         seats = tuple(Seat(NodeId(f"node{index}"), start, end) for index, (start, end) in edges)
-        if gpu:
+        if gpu := gpu or model.gpu:
             seats = tuple(replace(s, engine="llama", offload=Offload((DeviceLayers(gpu, s.layers),))) for s in seats)
         placement = Placement(
             ModelId("tiny"), "digest", model.layers, "pipeline", DIRECT, context, 4, seats, snapshots=snapshots, mtp=mtp

@@ -21,6 +21,7 @@ from meshinfer.engine.llama.graphs.device_logits import CANDIDATES
 from meshinfer.engine.llama.library import lc
 from meshinfer.pipeline.caching import rolling_snapshots
 from meshinfer.pipeline.caching.disk_cache import DiskCache
+from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
 from meshinfer.prefix_cache.store import BlockStore
 from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
@@ -29,7 +30,7 @@ from meshinfer.wire.runner_control import LoadSeat, StepsInFlight
 from meshinfer.wire.steps import SessionStart, StepControl
 from tests.engine.llama.faulty_gpu import linux_only
 from tests.engine.llama.stage_kit import LLAMA_VOCABULARY, write_gguf_model, write_predicting_gguf
-from tests.pipeline.draft_kit import fix_draft_length
+from tests.pipeline.draft_kit import fix_draft_length, look_up
 from tests.pipeline.resume_kit import INSTANCE, wanted
 from tests.pipeline.seat_loops import SeatLoops
 
@@ -147,6 +148,28 @@ def test_blocks_are_copied_while_the_next_chunk_runs(model: Model, monkeypatch: 
     restarted.steppers[0].use_disk(instance.steppers[0].disk)
     assert restarted.run(record) == answers
     assert restarted.origin.cached[record.session_id] >= 3 * BLOCK_TOKENS
+
+
+@pytest.mark.parametrize("cuts", [(), (2,)])
+def test_blocks_and_states_that_are_stored_between_long_drafts_are_right(
+    model: Model, cuts: Sequence[int], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(rolling_snapshots, "BYTES_PER_SECOND", 1e15)
+    record = request(1, BLOCK_TOKENS - 30, BLOCK_TOKENS + 50, guesses=True)
+    text = [*record.token_ids, *model.answers(record)[0]]
+
+    def guess(lookup: PromptLookup) -> list[int]:
+        known = len(lookup.tokens)
+        return [*text[known : known + known % 23], *[0] * 20][:20]
+
+    look_up(monkeypatch, guess)
+    instance, restarted = model.instance(cuts), model.instance(cuts)
+    assert instance.run(record) == [text[len(record.token_ids) :]]
+    for old, new in zip(instance.steppers, restarted.steppers, strict=True):
+        new.use_disk(old.disk)
+    turn = replace(request(2, 1, 8), token_ids=(*text[:-1], 1, 2))
+    assert restarted.run(turn) == model.answers(turn)
+    assert restarted.origin.cached[turn.session_id] >= 2 * BLOCK_TOKENS
 
 
 def test_the_gpu_selects_the_likeliest_tokens(model: Model):

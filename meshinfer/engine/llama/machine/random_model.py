@@ -1,6 +1,6 @@
 """Small GGUF models with random weights, for the speed probe and for testing devices.
 
-They have a vocabulary of 256 tokens and no tokenizer.
+They have a small vocabulary and no tokenizer.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class RandomModel:
     """Number of elements in the state of one recurrent layer."""
     attention: RandomModel | None = None
     """An extra attention layer at the end, without which llama.cpp does not run a hybrid model."""
+    vocabulary: int = VOCABULARY
     is_centred: bool = False
     """Use zero-mean weights and norms of 1, so that the logits depend on every operation.
 
@@ -69,7 +70,7 @@ class RandomModel:
     def write(self, path: Path) -> None:
         final_norm = "token_embd_norm" if self.architecture == "lfm2" else "output_norm"
         tensors = {
-            "token_embd.weight": (Q8_0, (VOCABULARY, self.hidden)),
+            "token_embd.weight": (Q8_0, (self.vocabulary, self.hidden)),
             f"{final_norm}.weight": (F32, (self.hidden,)),
         }
         layers = [self] * self.layers + ([self.attention] if self.attention else [])
@@ -81,7 +82,7 @@ class RandomModel:
             "block_count": len(layers),
             "context_length": 2**15,
             "embedding_length": self.hidden,
-            "vocab_size": VOCABULARY,
+            "vocab_size": self.vocabulary,
             "attention.layer_norm_rms_epsilon": 1e-5,
             **self.keys,
         }

@@ -23,13 +23,15 @@ from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.speed_probe import LayerShape
 
 _SHAPE, _LAYERS = LayerShape(256, 512, heads=4, kv_heads=2), 2
+_VOCABULARY = 2048
+"""GPUs select among up to 1,024 logits with another kernel than among those of a real model."""
 
 
 def try_device(device_id: str) -> None:
     """Raises EngineFault if the device computes wrong results. The CPU passes if its logits are finite."""
     for kind in ("q4_k", "float16"):
         with temporary_directory("meshinfer-trial-") as directory:
-            model = replace(transformer(_SHAPE, _LAYERS, TYPES[kind]), is_centred=True)
+            model = replace(transformer(_SHAPE, _LAYERS, TYPES[kind]), vocabulary=_VOCABULARY, is_centred=True)
             model.write(directory.joinpath(*stored_gguf_names(1)))
             expected = _logits(directory, Offload())
             on_gpu = Offload((DeviceLayers(device_id, _LAYERS),))
