@@ -40,7 +40,7 @@ _NOISE_TOKENS = 8
 _NEGLIGIBLE_WEIGHT = 1e-12
 """Tokens this much less likely than the likeliest are left out. Together they weigh less than a float32's rounding."""
 _COUNTED_BLOCKS = 16
-_SOFTMAX_ERROR = 1e-4
+_SOFTMAX_ERROR = 1e-3
 """A bound for the rounding error in a sum of a GPU's probabilities."""
 _MASK_VALUES = np.array([-np.inf, 0], np.float32)
 _THREEFRY_ROTATIONS = ((13, 15, 26, 6), (17, 29, 16, 24))
@@ -54,6 +54,8 @@ class LikelyTokens(NamedTuple):
     logits: Row
     probabilities: Row
     """Among the whole vocabulary, at temperature 1."""
+    maxima: Row
+    """The maximum of each whole block of the row. It ignores NaN, which makes the probabilities NaN."""
 
 
 def sample_rows(logits: Row, inputs: Sequence[SampleInput], vocab_size: int | None = None) -> list[Sample]:
@@ -83,10 +85,11 @@ def sample_with(
         candidates: returns those of a row, if a GPU has selected them.
         go_on: called with the tokens as soon as they are known, unless one is a stop token. It may overwrite the rows.
     """
-    picks = [
-        each.pick(row(at)) if (token := each.pick_among(candidates(at))) is None else token
-        for at, each in enumerate(samplers)
-    ]
+    picks: list[int] = []
+    for at, sampler in enumerate(samplers):
+        if (token := sampler.pick_among(likely := candidates(at))) is None:
+            token = sampler.pick(row(at), likely.maxima if likely and not math.isnan(likely.probabilities[0]) else None)
+        picks.append(token)
     # Fail on NaN or infinite logits (float16 overflow), which would otherwise yield an arbitrary token.
     if broken := [at for at, token in enumerate(picks) if token < 0]:
         raise not_numbers(broken)
@@ -232,6 +235,13 @@ class RowSampler:
         self._has_penalties = bool(settings.logit_bias) or self._repeated is not None or self._answer is not None
         self._stops = [token for token in given.stop_token_ids if token < size] * (given.index < settings.min_tokens)
         """The stop tokens, while `min_tokens` forbids them."""
+        is_filtered = given.is_greedy or settings.top_k > 0 or settings.top_p < 1 or settings.min_p > 0
+        self._needs_row = not (is_filtered and self._takes_candidates)
+        self._mask = self._grammar_mask() if self._needs_row else None
+
+    def _grammar_mask(self) -> Row | None:
+        allowed = self.given.allowed
+        return None if allowed is None else _MASK_VALUES.take(token_flags(allowed, self._size))
 
     def pick_among(self, candidates: LikelyTokens | None, *, is_exact: bool = True) -> int | None:
         """The token that `pick` would choose, or None if that depends on the rest of the row.
@@ -239,7 +249,7 @@ class RowSampler:
         Penalties and a grammar can only lower the other tokens' logits. So it suffices that the filters exclude a token
         with the lowest candidate's logit, and that the other tokens' probability cannot move the limit of top-p.
         """
-        if candidates is None or not self._takes_candidates:
+        if candidates is None or (self._needs_row if is_exact else not self._takes_candidates):
             return None
         given, settings, ids = self.given, self.given.sampling, candidates.ids.astype(np.intp)
         logits = self._lowered(ids, candidates.logits)
@@ -302,16 +312,16 @@ class RowSampler:
         row = logits = logits[: self._size]
         if self._has_penalties:
             row = self._penalise(logits.copy())
-        maxima = known_maxima if row is logits and known_maxima is not None else _block_maxima(row)
+        maxima = _block_maxima(row, known_maxima if row is logits else None)
         if not math.isfinite(maxima.max()):
             return -1
         if self._dry is not None:
             row = row + self._dry
         if self.given.wants_logprobs:
             self._scored = row.copy() if row is logits else row
-        if (allowed := self.given.allowed) is not None:
-            row = row + _MASK_VALUES.take(token_flags(allowed, self._size))
-        if self._dry is not None or allowed is not None:
+        if (mask := self._grammar_mask() if self._mask is None else self._mask) is not None:
+            row = row + mask
+        if self._dry is not None or mask is not None:
             maxima = _block_maxima(row)
         return self._choose(row, maxima)
 
@@ -395,9 +405,12 @@ def _scratch_row(size: int) -> Row:
     return np.zeros(size, np.float32)
 
 
-def _block_maxima(row: Row) -> Row:
-    """The maximum of each block, or NaN if it has one."""
-    return np.maximum.reduceat(row, np.arange(0, len(row), BLOCK))
+def _block_maxima(row: Row, known: Row | None = None) -> Row:
+    """The maximum of each block, or NaN if it has one. `known` has those of the first blocks."""
+    if known is None:
+        return np.maximum.reduceat(row, np.arange(0, len(row), BLOCK))
+    whole = min(len(known), len(row) // BLOCK)
+    return np.append(known[:whole], _block_maxima(row[whole * BLOCK :])) if whole * BLOCK < len(row) else known[:whole]
 
 
 def _logits_of(row: Row, blocks: NDArray[np.intp], excluded: Sequence[int]) -> Row:

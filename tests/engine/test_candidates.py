@@ -35,7 +35,7 @@ def test_the_token_is_that_of_the_whole_row(name: str, has_grammar: bool):
         row = (chance.standard_normal(SIZE) * chance.choice([1, 3, 6, 12])).astype(np.float32)
         ids = chance.permutation(np.argsort(row)[-SELECTED:])
         weights = np.exp(row - row.max())
-        candidates = LikelyTokens(ids.astype(np.float32), row[ids], (weights / weights.sum())[ids])
+        candidates = LikelyTokens(ids.astype(np.float32), row[ids], (weights / weights.sum())[ids], row[:0])
         given = SampleInput(Sampling(seed=3, **settings), index, ids[:30].tolist(), 10)
         given = replace(given, stop_token_ids=(int(row.argmax()),))
         if has_grammar:

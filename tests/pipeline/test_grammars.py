@@ -114,9 +114,12 @@ def last(text: Path) -> Iterator[Last]:
     last.grammars.stop()
 
 
-def test_draft_tokens_are_verified_and_rolled_back_inside_a_grammar(last: Last):
-    last.run(plain := last.open("y", GRAMMAR))
-    expected, start, chance = last.ids(plain), last.open("z", GRAMMAR), random.Random(0)
+@pytest.mark.parametrize(
+    ("names", "grammar"), [("wx", GRAMMAR), ("yz", 'start: word " " word " " word\nword[max_tokens=20]: /[a-z]{9,12}/')]
+)
+def test_draft_tokens_are_verified_and_rolled_back_inside_a_grammar(last: Last, names: str, grammar: str):
+    last.run(plain := last.open(names[0], grammar))
+    expected, start, chance = last.ids(plain), last.open(names[1], grammar), random.Random(0)
     started, steps = (start,), 0
     while (done := len(last.ids(start))) < len(expected):
         right = expected[done : min(done + chance.randrange(6), len(expected) - 1)]
@@ -125,7 +128,7 @@ def test_draft_tokens_are_verified_and_rolled_back_inside_a_grammar(last: Last):
         rows = [4 * mx.random.normal((last.size,), key=mx.random.key(done + at)) for at in range(len(ids))]
         last.stage.finish_step(control, [ids], mx.stack(rows))
         started, steps = (), steps + 1
-        assert len(last.ids(start)) > done, last.heard[start.session_id][-1]
+        assert len(last.ids(start)) > done, last.heard[start.session_id]
     assert last.ids(start) == expected
     assert steps < len(expected) / 2
 

@@ -124,7 +124,7 @@ class ContextSize:
     expert_cache_bytes: int = 0
     """Size of the MoE expert cache (see `Offload`). The cache is empty in a new context."""
     replays: bool = False
-    """Whether rejected draft tokens are dropped by a `StateReplay`."""
+    """Whether rejected draft tokens are dropped by a `StateReplay`, if the devices support it."""
 
 
 class Context:
@@ -152,6 +152,9 @@ class Context:
         self._memory: Any = lc.llama_get_memory(self._pointer)
         self.most_tokens: int = lc.llama_n_ubatch(self._pointer)
         self.use_variant, self.wait, self._replay = self._range.use_variant, self._range.wait, self._range.replay
+        self.replays = self._replay is not None
+        self.replays_rows = self._replay is not None and self._replay.takes_rows
+        """Whether a step may record the draft tokens of several sequences."""
         self.thread_count = 0
         """Number of threads that the latest step used."""
         self.buffer_bytes = logged_buffer_bytes(lines[first:]) + (self._replay.size_bytes if self._replay else 0)
@@ -328,7 +331,8 @@ def _usable_format(layers: LayerRange, wanted: KvFormat) -> KvFormat:
 def _parameters(size: ContextSize, kv_format: KvFormat) -> Any:
     parameters = lc.llama_context_default_params()
     parameters.n_ctx, parameters.n_seq_max = size.cells, size.sequences + size.has_spare_id
-    parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, parameters.n_seq_max)
+    # `StateReplay` must see a graph with two tokens of each sequence.
+    parameters.n_batch = parameters.n_ubatch = max(size.step_tokens, (1 + size.replays) * parameters.n_seq_max)
     parameters.n_outputs_max = max(size.logit_rows, parameters.n_seq_max)
     parameters.n_threads = parameters.n_threads_batch = step_threads().pool_size
     parameters.kv_unified, parameters.swa_full, parameters.no_perf = True, False, True

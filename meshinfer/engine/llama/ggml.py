@@ -95,6 +95,10 @@ def cpu_device() -> int:
     return _device_by_type(0)
 
 
+def supports(device: int, node: int) -> bool:
+    return ggml_function("ggml_backend_dev_supports_op", ctypes.c_bool, POINTER, POINTER)(device, node)
+
+
 def device_of(tensor: int) -> int:
     """The device in whose memory an allocated tensor lies."""
     return _device_of(buffer_type(GgmlTensor.from_address(tensor).buffer)) or cpu_device()

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from meshinfer.engine.cpu_sampling import LikelyTokens, RowSampler, checked_size, prepare_noise, sample_with
 from meshinfer.engine.interface import Array, Sample, SampleInput
-from meshinfer.engine.llama.graphs.device_logits import DeviceLogits
+from meshinfer.engine.llama.graphs.device_logits import CANDIDATES, DeviceLogits
 from meshinfer.wire.records import Sampling
 
 Floats = NDArray[np.float32]
@@ -78,8 +78,10 @@ class PendingLogits:
         return np.array([self.row(index) for index in range(len(self))], dtype or np.float32).reshape(self.shape)
 
     def candidates(self, index: int) -> LikelyTokens | None:
-        table = self._batch.candidates
-        return None if table is None else LikelyTokens(*table[self._rows[index]])
+        if (table := self._batch.candidates) is None:
+            return None
+        own = table[self._rows[index]]
+        return LikelyTokens(*own[: 3 * CANDIDATES].reshape(3, -1), own[3 * CANDIDATES :])
 
     def row(self, index: int) -> Floats:
         return self._batch.row(self._rows[index])[: self.shape[1]]

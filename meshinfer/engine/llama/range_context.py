@@ -149,8 +149,10 @@ class RangeContext:
             self.context = new_context(layers.model, parameters, resources)
             self._hook.check()
             self._kept.locate(self.context)
-            if self.replay:
+            if self.replay and self.replay.is_supported:
                 self.replay.allocate(resources)
+            else:
+                self.replay = None
             if layers.slice.has_mtp or not (self._computes_logits or layers.slice.has_trailer):
                 lc.llama_set_embeddings_nextn(self.context, True, False)
             self._resources = resources.pop_all()
@@ -266,8 +268,7 @@ class RangeContext:
             ProtocolError: a token id, an image or the shape of `hidden` does not fit the model.
             CacheFull: the KV cache is full. Some rows may already have been appended.
         """
-        is_apart = recorded_at is not None and self.replay is not None and not self.replay.takes_rows
-        step = self._check(sequences, positions, tokens, hidden, logits, images, counts, is_apart=is_apart)
+        step = self._check(sequences, positions, tokens, hidden, logits, images, counts)
         self._keep_pending()
         self.use_variant(None, recorded_at)
         if self._is_lazy and len(step.micro_batches) == 1 and not step.micro_batches[0][3]:
@@ -284,11 +285,10 @@ class RangeContext:
             else:
                 self._submit(self._batch.fields)
             self._read(step, micro_batch, result)
-            if self._layers.slice.has_mtp and (len(sequences) == 1 or is_apart):
+            if self._layers.slice.has_mtp and len(sequences) == 1:
                 states.append(self._read_final_states(self._batch.size))
         if states:
-            ranks = sorted(sequences)
-            self.final_states = np.concatenate(states).reshape(*tokens.shape, -1)[[*map(ranks.index, sequences)]]
+            self.final_states = np.concatenate(states)[None]
         return result.reshape(-1, self._vocab_size) if self._layers.is_last else result
 
     def prepare_decode(
@@ -332,8 +332,6 @@ class RangeContext:
         logits: Logits,
         images: ImageBatch | None,
         counts: Sequence[int],
-        *,
-        is_apart: bool = False,
     ) -> _Step:
         layers, (rows, length) = self._layers, tokens.shape
         ids: list[list[int]] = tokens.tolist()
@@ -345,7 +343,6 @@ class RangeContext:
             raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
         most = self._most_logit_rows if layers.is_last and logits == "all" else self._most_tokens
-        most = min(most, length) if is_apart else most
         batches = (
             self._image_micro_batches(parts, positions, length)
             if any(parts)

@@ -99,9 +99,6 @@ class LlamaStage(PipelineStage):
         self._ahead: tuple[list[tuple[int, int, int]], Array] | None = None
         """The rows and the results of the decode step that `prepare_ahead` has submitted."""
         self.set_vision(load)
-        self._replays = layers.gpus > 0 and layers.header.architecture in profile_of(LLAMA_ENGINE).rolling_back
-        self._replays &= not traits.window_tokens
-        self.set_drafting(load)
         self._running: dict[int, KvSequence] = {}
         self._verification: _Verification | None = None
         self._accepted: _Verification | None = None
@@ -117,6 +114,7 @@ class LlamaStage(PipelineStage):
         context = Context(layers, self._size(rows, context_tokens), is_lazy=True)
         self._table = SequenceTable(context, self._sessions.make_room_beside_pool, self._sessions.forget)
         self._measure_cache()
+        self.set_drafting(load)
 
     # --- memory ---------------------------------------------------------------------------------
 
@@ -169,7 +167,7 @@ class LlamaStage(PipelineStage):
             placement.engine_of(each) == LLAMA_ENGINE and each.offload.uses_only_gpus(each.layers)
             for each in placement.seats
         )
-        is_suited = traits.shares_pool and (traits.is_truncatable or self._replays)
+        is_suited = traits.shares_pool and (traits.is_truncatable or self._table.context.replays_rows)
         self.parallel_drafts = _PARALLEL_DRAFTS * (is_all_on_gpus and is_suited)
 
     def set_kv_format(self, kv_format: KvFormat) -> None:
@@ -197,6 +195,7 @@ class LlamaStage(PipelineStage):
 
     def _size(self, max_rows: int, context_tokens: int) -> ContextSize:
         traits = self._traits
+        is_listed = self._layers.header.architecture in profile_of(LLAMA_ENGINE).rolling_back
         has_spare_id = traits.shares_pool and not traits.is_truncatable
         sequences = max_rows + CACHED_SEQUENCES * traits.is_truncatable if traits.shares_pool else 1
         return ContextSize(
@@ -208,7 +207,7 @@ class LlamaStage(PipelineStage):
             has_spare_id=has_spare_id,
             takes_images=self._takes_images,
             expert_cache_bytes=self._expert_cache_bytes,
-            replays=self._replays,
+            replays=self._layers.gpus > 0 and is_listed and not traits.window_tokens,
         )
 
     def _measure_cache(self) -> None:
@@ -284,7 +283,7 @@ class LlamaStage(PipelineStage):
         count, images = tokens.shape[1], self._images(row[0] for row in control.rows)
         if control.has_draft_tokens and tokens.size > RECORDED_TOKENS:
             raise ProtocolError(f"a speculative step of {tokens.size} tokens", expected=f"at most {RECORDED_TOKENS}")
-        if control.has_draft_tokens and self._replays:
+        if control.has_draft_tokens and self._table.context.replays:
             results = self._table.verify(caches, tokens, hidden, images)
         else:
             if control.has_draft_tokens:
@@ -435,7 +434,7 @@ class LlamaStage(PipelineStage):
         for operation in () if self.is_truncatable else control.operations:
             step = self._verification
             is_affected = step is not None and step.control.cache in (operation.cache, *operation.sources)
-            if operation.kind == "trim" and self._replays:
+            if operation.kind == "trim" and self._table.context.replays:
                 self._drop_drafts(operation.session or 0, sum(operation.rows), lengths)
             elif operation.kind == "trim":
                 if not is_affected or len(operation.rows) != 1:

@@ -121,7 +121,7 @@ class Channel:
             max_payload_bytes: limit for the tensors of one incoming frame.
             deliver: called on the reading thread with each frame; nothing more is read until it returns.
             on_end: called once, on any thread, with the reason.
-            on_arrival: called on the reader thread with the timing of a large frame, if it is a useful bandwidth
+            on_arrival: called on the reading thread with the timing of a large frame, if it is a useful bandwidth
                 sample; at most once a second.
         """
         self._on_end = on_end

@@ -12,7 +12,8 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
@@ -101,6 +102,8 @@ class GrammarFollower:
         """Guards `_answers` and sending."""
         self._answers: dict[int, _GrammarState | None] = {}
         """The grammar state of each completion, by its number; None while its grammar is being compiled."""
+        self._drafts = deque[Advance]()
+        """The draft tokens that still need their masks."""
         self._compiling = ThreadPoolExecutor(1)
         self._compiled = lru_cache(maxsize=_CACHED_GRAMMARS)(self._compile)
 
@@ -113,12 +116,25 @@ class GrammarFollower:
             case Follow(number):
                 self._answers[number] = None
                 self._compiling.submit(self._begin, order)
+            case Advance(is_draft=True):
+                self._drafts.append(order)
             case Advance(number):
-                for state in answer.advance(order) if (answer := self._answers.get(number)) else ():
-                    self._send(state)
+                if answer := self._answers.get(number):
+                    self._send(answer.advance(order))
             case Forget(number):
                 with self._lock:
                     self._answers.pop(number, None)
+
+    def compute_ahead(self) -> bool:
+        """Compute the mask after one draft token, so that a sampled token never waits for more. False if none is left."""
+        if not self._drafts:
+            return False
+        order = self._drafts.popleft()
+        if (answer := self._answers.get(order.number)) and (state := answer.try_draft(order)):
+            self._send(state)
+            if state.bits and order.token_ids[1:]:
+                self._drafts.append(replace(order, index=order.index + 1, token_ids=order.token_ids[1:]))
+        return True
 
     def _compile(self, grammar: str) -> LLMatcher:
         return LLMatcher(self._vocabulary, grammar, limits=limits(), log_level=0)
@@ -156,24 +172,36 @@ class _GrammarState:
         self._stop_token_ids = order.stop_token_ids
         self._matcher, self._vocabulary, self._end = matcher, vocabulary, vocabulary.eos_token
         self._revision, self._bits = 0, b""
+        self._rolls_back = True
+        """llguidance cannot roll back rules with `stop` or `max_tokens`. Drafts then keep a `_copy` with its length."""
+        self._copy: tuple[LLMatcher, int] | None = None
         self._replay()
 
-    def advance(self, order: Advance) -> Iterator[Allowed | Unfit]:
-        self._revision = order.revision
-        if (rejected := len(self._token_ids) - self._begun - order.index) > 0:
-            self._matcher.rollback(rejected)
-            del self._token_ids[-rejected:]
-        for token_id in order.token_ids:
-            if order.is_draft and not self._allows(token_id):
-                return
-            self._matcher.consume_token(token_id)
-            self._token_ids.append(token_id)
-            state = self.state()
-            # A draft token that leads nowhere fails the session only if it is sampled.
-            if isinstance(state, Unfit) and order.is_draft:
-                yield Allowed(self._number, len(self._token_ids) - self._begun, b"", self._revision)
-                return
-            yield state
+    def advance(self, order: Advance) -> Allowed | Unfit:
+        """Follow the order's first token, after dropping the draft tokens from its position on."""
+        self._revision, kept = order.revision, self._begun + order.index
+        if (rejected := len(self._token_ids) - kept) > 0:
+            del self._token_ids[kept:]
+            if self._copy:
+                self._matcher, length = self._copy
+                self._matcher.consume_tokens(self._token_ids[length:])
+            elif not self._matcher.rollback(rejected):
+                self._rolls_back = False
+                with_deep_stack(self._renew)
+        self._copy = self._copy if order.is_draft else None
+        self._matcher.consume_token(order.token_ids[0])
+        self._token_ids.append(order.token_ids[0])
+        return self.state()
+
+    def try_draft(self, order: Advance) -> Allowed | None:
+        """The mask after a draft token. None if the grammar forbids it, or the draft has been rejected meanwhile."""
+        if order.revision < self._revision or not self._allows(order.token_ids[0]):
+            return None
+        if not (self._rolls_back or self._copy):
+            self._copy = self._matcher.deep_copy(), len(self._token_ids)
+        # A draft token that leads nowhere fails the session only if it is sampled.
+        state = self.advance(order)
+        return state if isinstance(state, Allowed) else Allowed(self._number, order.index + 1, b"", self._revision)
 
     def _allows(self, token_id: int) -> bool:
         byte = self._bits[token_id // 8 : token_id // 8 + 1]
@@ -220,5 +248,7 @@ def follow_grammars(connection: MessageSocket, directory: Path, vocabulary_size:
             if isinstance(order, Follow):
                 with suppress(OSError):  # a failure, as on a full disk, only delays the next grammar process's start
                     (directory / FORMATS_USED).touch()
+            while not connection.poll() and follower.compute_ahead():
+                pass
     except EOFError, OSError:
         log.debug("the runner is gone")

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.interface import Sample, SampleInput, find_engine
 from meshinfer.engine.llama.drafting import mtp_head
 from meshinfer.engine.llama.graphs.device_logits import CANDIDATES
@@ -176,7 +177,8 @@ def test_the_gpu_selects_the_likeliest_tokens(model: Model):
     stage, start = model.instance().steppers[0], SessionStart(1, "0" * 32, "origin", 1, 0, 1, (), SEEDED)
     control = StepControl(cache=1, rows=((1, 0, 1),), samples=True, started=(start,))
     logits = stage.run(control, stage.token_array([[5]]))
-    (ids, values, probabilities), row = logits.candidates(0), logits.row(0)
+    (ids, values, probabilities, maxima), row = logits.candidates(0), logits.row(0)
+    assert maxima.tolist() == row[: maxima.size * BLOCK].reshape(-1, BLOCK).max(axis=1).tolist() != []
     assert sorted(values) == sorted(row[ids.astype(int)]) == sorted(row)[-CANDIDATES:]
     np.testing.assert_allclose(probabilities, np.exp(values) / np.exp(row).sum(), rtol=1e-4)
 

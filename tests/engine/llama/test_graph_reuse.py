@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 
 from meshinfer.base.ids import SessionId
+from meshinfer.engine.llama import ggml
+from meshinfer.engine.llama.caches.state_replay import StateReplay
 from meshinfer.engine.llama.graphs.graph_cut import GraphHook
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.loading.cuts import legal_cuts
@@ -158,6 +160,24 @@ def test_a_rejection_computes_no_layer_again(recipe: str, gpu: str, tmp_path: Pa
     monkeypatch.setattr(lc, "llama_decode", lambda own, batch: batches.append(batch.n_tokens) or decode(own, batch))
     steps.run([1], [5, 6], rejected=9)
     assert batches == [2]
+
+
+@pytest.mark.gpu
+@linux_only
+def test_a_gpu_that_lacks_a_recurrence_rolls_back_without_it(gpu: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    model = Model(WITH_STATE["llama"], WITH_STATE["llama"].write_model(tmp_path), gpu=gpu)
+    monkeypatch.setattr(ggml, "supports", lambda *_: False)
+    monkeypatch.delattr(StateReplay, "commit")
+    guess(monkeypatch, [[*PROMPT, *(expected := model.greedy(PROMPT, 20))]], [3])
+    assert Pipeline(model, ()).run(wanted(1, PROMPT, 20, GREEDY)) == [expected]
+
+
+@pytest.mark.gpu
+@linux_only
+def test_a_hybrid_model_grows_to_as_many_slots_as_a_chunk_has_tokens(gpu: str, tmp_path: Path):
+    model = Model(WITH_STATE["llama"], WITH_STATE["llama"].write_model(tmp_path), gpu=gpu)
+    (pipeline := Pipeline(model, ())).rebind(concurrency=32)
+    assert pipeline.run(wanted(1, PROMPT, 5, GREEDY)) == [model.greedy(PROMPT, 5)]
 
 
 @pytest.mark.slow

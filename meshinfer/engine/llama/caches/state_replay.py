@@ -121,6 +121,8 @@ class StateReplay:
         self._graphs: dict[tuple[int, int, int], tuple[Any, list[int]]] = {}
         self._is_running = False
         self.size_bytes = 0
+        self.is_supported = True
+        """Whether the states' devices compute all recurrences and their inputs. llama.cpp leaves some to the CPU."""
 
     @property
     def takes_rows(self) -> bool:
@@ -132,11 +134,13 @@ class StateReplay:
         if self._updates is not None:
             return
         stores = list(_stores(graph))
-        if any(node.src and _tokens_of(node) < 2 for _, node in stores):
+        if any(_tokens_of(node) < 2 for _, node in stores):
             return
         self._updates, starts = [], dict[int, int]()
         for store, node in stores:
             device = self._devices.setdefault(ggml.device_of(store.view_src), _Device())
+            nodes = ctypes.addressof(node), *(_root(node.src[at]) for at in _INPUTS[node.op])
+            self.is_supported &= all(ggml.supports(ggml.device_of(store.view_src), each) for each in nodes)
             inputs = tuple(_input(node.src[at], axis, device, starts) for at, axis in _INPUTS[node.op].items())
             state = _at(node.src[{_DELTA: 5}.get(node.op, 0)])
             shape = (*state.ne[: 2 if node.op == _CONCAT else 3],)

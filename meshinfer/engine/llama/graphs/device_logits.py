@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import MeshinferError
+from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.ggml import POINTER, GgmlTensor
 from meshinfer.engine.llama.graphs.graph_cut import Graph
@@ -28,7 +29,8 @@ _soft_max = ggml_function("ggml_soft_max", POINTER, POINTER, POINTER)
 _reshape = ggml_function("ggml_reshape_3d", POINTER, POINTER, POINTER, *[ctypes.c_int64] * 3)
 _get_rows = ggml_function("ggml_get_rows", POINTER, POINTER, POINTER, POINTER)
 _cast = ggml_function("ggml_cast", POINTER, POINTER, POINTER, ctypes.c_int)
-_supports = ggml_function("ggml_backend_dev_supports_op", ctypes.c_bool, POINTER, POINTER)
+_pool = ggml_function("ggml_pool_2d", POINTER, POINTER, POINTER, *[ctypes.c_int] * 5, ctypes.c_float, ctypes.c_float)
+_POOL_MAXIMUM = 0
 
 
 class DeviceLogits:
@@ -45,7 +47,7 @@ class DeviceLogits:
         logits = GgmlTensor.from_address(GgmlTensor.from_address(graph.logits).view_src).src[0]  # without their padding
         self._logits, self._selection, self._rows = 0, 0, rows
         columns, own_rows = GgmlTensor.from_address(logits).ne[:2]
-        if columns <= CANDIDATES or (device := _device_of_head(logits)) == ggml.cpu_device():
+        if columns < BLOCK or (device := _device_of_head(logits)) == ggml.cpu_device():
             return
         # A graph without logits gets the nodes too, because ggml plans its memory again when their number changes.
         context = graph.context
@@ -54,8 +56,11 @@ class DeviceLogits:
             _get_rows(context, _reshape(context, each, 1, columns, own_rows), ids) for each in (logits, probabilities)
         ]
         numbers = _cast(context, _reshape(context, ids, 1, CANDIDATES, own_rows), ggml.F32)
-        selection = ggml.concatenate(context, ggml.concatenate(context, numbers, chosen[0], 1), chosen[1], 1)
-        if own_rows and not all(_supports(device, each) for each in (ids, probabilities, *chosen, numbers, selection)):
+        selection, maxima = numbers, _block_maxima(context, logits)
+        for part in (*chosen, _reshape(context, maxima, 1, columns // BLOCK, own_rows)):
+            selection = ggml.concatenate(context, selection, part, 1)
+        nodes = ids, probabilities, *chosen, numbers, maxima, selection
+        if own_rows and not all(ggml.supports(device, each) for each in nodes):
             return
         ggml.keep_as_output(selection)
         ggml.add_to_graph(graph.graph, selection)
@@ -65,11 +70,11 @@ class DeviceLogits:
             self._logits, self._selection = logits, selection
 
     def candidates(self, rows: int) -> NDArray[np.float32] | None:
-        """The ids, logits and probabilities of the selected tokens, as [rows, 3, CANDIDATES]. None without a selection."""
+        """For each row: the selected tokens' ids, logits and probabilities, then the blocks' maxima. None without a selection."""
         if not self._selection:
             return None
         self._check(rows)
-        table = np.empty((rows, 3, CANDIDATES), np.float32)
+        table = np.empty((rows, GgmlTensor.from_address(self._selection).ne[1]), np.float32)
         ggml.read_tensor(self._selection, table.ctypes.data, 0, table.nbytes)
         return table
 
@@ -86,6 +91,14 @@ class DeviceLogits:
     def _check(self, rows: int) -> None:
         if rows != self._rows:
             raise MeshinferError(f"llama.cpp divided a batch with {rows} rows of logits")
+
+
+def _block_maxima(context: int, logits: int) -> int:
+    size = GgmlTensor.from_address(logits).ne
+    rows, size[1] = size[1], max(1, size[1])  # ggml refuses to pool an empty tensor
+    maxima = _pool(context, logits, _POOL_MAXIMUM, BLOCK, 1, BLOCK, 1, 0, 0)
+    size[1] = GgmlTensor.from_address(maxima).ne[1] = rows
+    return maxima
 
 
 def _device_of_head(logits: int) -> int:

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import EngineFault
+from meshinfer.engine.cpu_sampling import BLOCK
 from meshinfer.engine.llama.layer_range import load_range
 from meshinfer.engine.llama.library import lc
 from meshinfer.engine.llama.machine.random_model import TYPES, transformer
@@ -23,8 +24,8 @@ from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.speed_probe import LayerShape
 
 _SHAPE, _LAYERS = LayerShape(256, 512, heads=4, kv_heads=2), 2
-_VOCABULARY = 2048
-"""GPUs select among up to 1,024 logits with another kernel than among those of a real model."""
+_VOCABULARY = 20_480
+"""GPUs select among fewer logits with other kernels than among those of a real model."""
 
 
 def try_device(device_id: str) -> None:
@@ -60,6 +61,11 @@ def _checked(result: PendingLogits | NDArray[np.float32]) -> NDArray[np.float32]
             ids, weights = found.ids.astype(np.intp) % len(row), np.exp(row - row.max())
             is_top = np.array_equal(np.sort(found.logits), np.sort(row)[-len(ids) :]) and len({*ids}) == len(ids)
             is_right = np.allclose(found.probabilities, weights[ids] / weights.sum(), rtol=1e-3, atol=1e-6)
-            if not (is_top and is_right and np.array_equal(found.logits, row[ids])):
+            if not (
+                is_top
+                and is_right
+                and np.array_equal(found.maxima, row.reshape(-1, BLOCK).max(axis=1))
+                and np.array_equal(found.logits, row[ids])
+            ):
                 raise EngineFault("it selects wrong tokens")
     return logits
