@@ -12,10 +12,11 @@
 #include "emulated_gpu.h"
 #include "paced_script.h"
 
-enum { NOISE = 1 << 20, TINY_BYTES = 8 << 20, TINY_CONTEXT = 4096, PAGE_BYTES = 4096, BLOCK = 256, KNOWN_GRAPHS = 256 };
+enum { NOISE = 1 << 20, TINY_BYTES = 8 << 20, TINY_CONTEXT = 4096, PAGE_BYTES = 4096, BLOCK = 256, WINDOW = 256, KNOWN_GRAPHS = 256 };
 // In bytes, operations or nodes per second. They give llama.cpp's published rates for Qwen3.6-35B-A3B on that GPU.
 static const double WEIGHT_RATE = 1500e9, PRODUCT_RATE = 43e12, KV_RATE = 1400e9, ATTENTION_RATE = 150e12;
 static const double NODE_RATE = 0.94e6;  // each kernel has a fixed cost, which is most of a decode step
+static const double SELECTING_KERNELS = 20;  // assumed for the top-k of each row, in kernels of that fixed cost
 static const double BUS_RATE = 25e9, COPY_SECONDS = 8e-6;  // PCIe 4.0 with 16 lanes
 // The host's time for each node: to launch its kernel, and to capture it into a CUDA graph instead.
 static const double LAUNCH_SECONDS = 2.5e-6, CAPTURE_SECONDS = 4e-6;
@@ -56,36 +57,42 @@ static float largest_of(const float *values, int64_t count) {
     return largest;
 }
 
-// The CPU's own kernels for these three operations take longer than a step.
-static void find_top(const float *values, int64_t count, int32_t *top, int64_t wanted) {
-    for (int64_t start = 0, found = 0; start < count; start += 32) {
-        int64_t end = MIN(start + 32, count);
-        if (found == wanted && end == start + 32 && largest_of(values + start, 32) <= values[top[found - 1]]) continue;
-        for (int64_t index = start; index < end; index++) {
-            if (found == wanted && values[index] <= values[top[found - 1]]) continue;
-            int64_t place = found < wanted ? found++ : found - 1;
-            for (; place && values[top[place - 1]] < values[index]; place--) top[place] = top[place - 1];
-            top[place] = index;
-        }
+// Selecting among a whole row would take the CPU longer than the GPU's step. So only a window and the script's token count.
+static int64_t column_of(const float *values, int64_t count, int64_t row, int place) {
+    int64_t start = count / 2 + (int64_t)(1e6 * fabsf(values[0])) % (count / 2 - WINDOW), said = favoured[row];
+    return !place && said && said < count && (said < start || said >= start + WINDOW) ? said : start + place;
+}
+
+static void find_top(const float *values, int64_t count, int64_t row, int32_t *top, int64_t wanted) {
+    for (int index = 0, found = 0; index < WINDOW; index++) {
+        int64_t column = column_of(values, count, row, index);
+        if (found == wanted && values[column] <= values[top[found - 1]]) continue;
+        int64_t place = found < wanted ? found++ : found - 1;
+        for (; place && values[top[place - 1]] < values[column]; place--) top[place] = top[place - 1];
+        top[place] = column;
     }
 }
 
-static void normalise(const float *values, int64_t count, float *results) {
-    float largest = largest_of(values, count), sum = 0;
-    for (int64_t index = 0; index < count; index++) sum += results[index] = expf(MAX(values[index] - largest, -70));
-    for (int64_t index = 0; index < count; index++) results[index] /= sum;
+static void normalise(const float *values, int64_t count, int64_t row, float *results) {
+    double sum = 0;
+    for (int index = 0; index < WINDOW; index++) sum += expf(values[column_of(values, count, row, index)]);
+    for (int index = 0; index < WINDOW; index++) {
+        int64_t column = column_of(values, count, row, index);
+        results[column] = expf(values[column]) / sum;
+    }
 }
 
 static void reduce_logits(ggml_backend_t backend, struct ggml_cgraph *graph, int index) {
     struct ggml_tensor *node = graph->nodes[index], *source = node->src[0];
-    if (node->op != GGML_OP_TOP_K && node->op != GGML_OP_SOFT_MAX && node->op != GGML_OP_POOL_2D) {
+    bool reads_row = node->op == GGML_OP_TOP_K || node->op == GGML_OP_SOFT_MAX || node->op == GGML_OP_POOL_2D;
+    if (!reads_row || source->ne[0] < 4 * WINDOW) {
         compute_on_cpu(backend, graph, index, index + 1);
         return;
     }
     for (int64_t row = 0; row < ggml_nrows(node); row++) {
         float *values = (float *)source->data + row * source->ne[0], *results = (float *)node->data + row * node->ne[0];
-        if (node->op == GGML_OP_TOP_K) find_top(values, source->ne[0], (int32_t *)results, node->ne[0]);
-        if (node->op == GGML_OP_SOFT_MAX) normalise(values, source->ne[0], results);
+        if (node->op == GGML_OP_TOP_K) find_top(values, source->ne[0], row, (int32_t *)results, node->ne[0]);
+        if (node->op == GGML_OP_SOFT_MAX) normalise(values, source->ne[0], row, results);
         for (int64_t block = 0; node->op == GGML_OP_POOL_2D && block < node->ne[0]; block++)
             results[block] = largest_of(values + block * BLOCK, BLOCK);
     }
@@ -137,6 +144,8 @@ static enum ggml_status compute(ggml_backend_t backend, struct ggml_cgraph *grap
             bytes += ggml_nbytes(first) * (node->op == GGML_OP_MUL_MAT ? 1 : share_of_experts(node));
             operations += 2.0 * first->ne[0] * ggml_nelements(node);
             if (!strcmp(node->name, "result_output")) sampling = index + 1;
+        } else if (node->op == GGML_OP_TOP_K) {
+            nodes += SELECTING_KERNELS * node->ne[1];
         } else if (node->op == GGML_OP_GATED_DELTA_NET) {
             bytes += ggml_nbytes(node->src[5]) + ggml_nbytes(node);
         } else if (node->op == GGML_OP_FLASH_ATTN_EXT) {

@@ -39,7 +39,7 @@ _CORRECTING_STEPS = 8
 CPU load can inflate that estimate. If prompt lookup ran fewer steps while drafting was paused, the estimate is reset.
 """
 _PATIENT_STEPS = {False: 1, True: 6}
-"""Drafts of a fixed length go on for so many steps that seem too slow, by whether any token was accepted.
+"""On GPUs, drafts go on for so many steps that seem too slow, by whether any token was accepted.
 
 A pause costs two new graphs, and a few of a GPU's short steps say little about times or acceptance.
 """
@@ -176,7 +176,7 @@ class DraftLength:
         self._doubts = 0 if best else self._doubts + 1
         if self._fixed and self._doubts <= _PATIENT_STEPS[self._has_gained]:
             return self._fixed
-        if not best and self._has_gained and self._times.is_settling and self._doubts <= _PATIENT_STEPS[True]:
+        if not best and self._has_gained and self._times.captures and self._doubts <= _PATIENT_STEPS[True]:
             return self._latest
         if not best:
             self.pause()

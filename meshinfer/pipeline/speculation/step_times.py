@@ -25,7 +25,7 @@ LEAST_MEASURED = 2
 """Number of decode steps without draft tokens that are timed as a baseline before a model starts drafting."""
 _CHANGED_STEPS = 2
 """Number of steps that run slower after the draft length has changed: one builds a graph, and the next captures it."""
-_BRIEF_STEPS, _LASTING_STEPS = 2.5, 8.0
+_BRIEF_STEPS, _LASTING_STEPS = 1.5, 8.0
 """For how many steps a new length is expected to stay: for a copied passage, and for a model's drafts.
 
 Raising them changes the length more often.
@@ -60,7 +60,7 @@ class StepTimes:
     """
 
     def __init__(self, *, captures: bool = False) -> None:
-        self._captures = captures
+        self.captures = captures
         self._state, self._covariance = _PRIOR.copy(), _PRIOR_COVARIANCE.copy()
         self._factors: list[float] = np.exp(self._state).tolist()
         self._plain_steps = self._uncompared_steps = 0
@@ -95,11 +95,6 @@ class StepTimes:
     @property
     def needs_plain_step(self) -> bool:
         return self._uncompared_steps % (_MOST_UNCOMPARED_STEPS + _CHANGED_STEPS + 1) >= _MOST_UNCOMPARED_STEPS
-
-    @property
-    def is_settling(self) -> bool:
-        """Whether the draft length has changed so recently that its usual time may be unknown."""
-        return self._captures and self._length > 0 and self._equal_steps <= _CHANGED_STEPS
 
     @property
     def return_cost(self) -> float:
@@ -159,7 +154,7 @@ class StepTimes:
         self._length = kind
         if not seconds or seconds < 0:
             return
-        is_changed = self._equal_steps <= _CHANGED_STEPS and (self._captures if kind else self.speculative_steps)
+        is_changed = self._equal_steps <= _CHANGED_STEPS and (self.captures if kind else self.speculative_steps)
         self.speculative_steps += kind > 0
         terms = np.zeros(len(_PRIOR))
         terms[_LEVEL] = terms[kind] = 1
