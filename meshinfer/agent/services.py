@@ -17,7 +17,7 @@ from meshinfer.failover.replicas.sync import CacheSync
 from meshinfer.jobs.database import BATCHES, RESPONSES
 from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.replication import ReplicatedRequests
-from meshinfer.jobs.storage import DiskCopyStorage
+from meshinfer.jobs.storage import DurableStorage
 from meshinfer.machine.layer_checks import LayerChecks
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.cache_upkeep import keep_cache_bounded
@@ -90,9 +90,9 @@ class Services(NamedTuple):
         make_saved_chats_private(this_node.settings.home)
         set_aside(this_node)
         owners = OwnerKeys(provide_owner(this_node.settings.home, this_node.node_id))
-        detached = ReplicatedRequests(this_node, removed_keys, storage=DiskCopyStorage(this_node, owners, RESPONSES))
+        detached = ReplicatedRequests(this_node, removed_keys, storage=DurableStorage(this_node, owners, RESPONSES))
         # Create the batch storage first: it reads the previous mesh's id from disk, which `take_back` overwrites.
-        batches = ReplicatedRequests(this_node, removed_keys, topic=BATCHES, storage=DiskCopyStorage(this_node, owners))
+        batches = ReplicatedRequests(this_node, removed_keys, topic=BATCHES, storage=DurableStorage(this_node, owners))
         take_back(this_node)
         seats = SeatService(this_node)
         cache_sync = CacheSync(this_node, lambda: seats.has_sessions)

@@ -1,6 +1,6 @@
 """Keeps journals and their parts in one SQLite file, encrypted (`sealing`), so they outlast the agent and save memory.
 
-The event loop changes only what is in memory. `DiskStore.changes` collects what differs, and a thread writes that in one
+The event loop changes only what is in memory. `EncryptedTable.changes` collects what differs, and a thread writes that in one
 transaction. So after a crash, every saved journal has its parts.
 
 At the start, all copies are sealed, and so not in the store. `unseal` moves one there. Those of other meshes stay sealed
@@ -20,7 +20,7 @@ from meshinfer.jobs.database import CopyDatabase, JournalRow, SavedRows
 from meshinfer.jobs.disk_pool import DiskPool
 from meshinfer.jobs.journal import Journal, ValuePart
 from meshinfer.jobs.sealing import SavedExtent, SavedState, SealedCopy, encrypted_part, row_of
-from meshinfer.jobs.store import CopyStore, FollowerState, RequestCopy
+from meshinfer.jobs.store import CopyTable, FollowerState, RequestCopy
 from meshinfer.wire.detached import JournalVersion, RequestHeader
 
 
@@ -58,7 +58,7 @@ class DiskChanges:
         return bool(self.rows or self.parts or self.removed or self.freed) or self.copied is not None
 
 
-class DiskStore(CopyStore):
+class EncryptedTable(CopyTable):
     """The copies in `database`, whose `rows` were loaded. `mesh_ids` are those of this node's mesh, the current one first."""
 
     def __init__(self, database: CopyDatabase, rows: SavedRows, limit_bytes: int, mesh_ids: Sequence[str] = ()) -> None:

@@ -23,7 +23,7 @@ from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.jobs.effects import CopyEffect, CopyPeer, CopyView, LedgerEffect, SendJournal, SendTombstones
 from meshinfer.jobs.journal import Diverged, Fork, Journal, reconcile
 from meshinfer.jobs.privacy import CopyPrivacy
-from meshinfer.jobs.store import CopyStore, FollowerState, RequestCopy
+from meshinfer.jobs.store import CopyTable, FollowerState, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones, name_of
 from meshinfer.node.election import elect
 from meshinfer.wire.detached import (
@@ -53,7 +53,7 @@ _REFUSED, _FULL, _OFF = JournalAck("refused"), JournalAck("full"), JournalAck("o
 class CopyLedger:
     """One node's replication state machine. `is_same` tells whether two stream events differ only in statistics."""
 
-    def __init__(self, store: CopyStore, tombstones: Tombstones, is_same: Callable[[bytes, bytes], bool]) -> None:
+    def __init__(self, store: CopyTable, tombstones: Tombstones, is_same: Callable[[bytes, bytes], bool]) -> None:
         self.store, self.tombstones, self._is_same = store, tombstones, is_same
         self.effects = deque[LedgerEffect]()
         self.peers: Mapping[NodeId, CopyPeer] = {}

@@ -23,7 +23,7 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.jobs.journal import ValuePart
-from meshinfer.jobs.store import CopyStore, FollowerState, RequestCopy
+from meshinfer.jobs.store import CopyTable, FollowerState, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
@@ -78,7 +78,7 @@ class Outboxes:
     def __init__(
         self,
         this_node: ThisNode,
-        store: CopyStore,
+        store: CopyTable,
         tombstones: Tombstones,
         acknowledged: Callable[[RequestCopy, JournalAck], None],
         changed: Callable[[RequestCopy], None],

@@ -7,9 +7,9 @@ from itertools import chain
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import GIB, MIB, format_bytes
-from meshinfer.jobs.disk import DiskStore
+from meshinfer.jobs.disk import EncryptedTable
 from meshinfer.jobs.journal import Journal
-from meshinfer.jobs.store import MAX_COPIES, CopyStore, RequestCopy
+from meshinfer.jobs.store import MAX_COPIES, CopyTable, RequestCopy
 from meshinfer.wire.detached import JournalUpdate, RequestHeader
 
 BATCH_BYTES = 4 * GIB
@@ -20,7 +20,7 @@ BACKLOG_BYTES = 64 * MIB
 """While a disk fails, this much waits in memory to be written. Further responses count as memory only."""
 
 
-class BatchStore(DiskStore):
+class BatchTable(EncryptedTable):
     """Files and batches. None is ever evicted, so new ones are refused instead."""
 
     @property
@@ -53,13 +53,13 @@ class BatchStore(DiskStore):
         return NoRoom(what, do="delete some", reason="disk")
 
 
-class ResponseStore(CopyStore):
+class ResponseTable(CopyTable):
     """Responses: the durable ones on `disk` if `may_write` allows it, and the others in memory.
 
     A new response is never refused for the stored ones, because clients store by default. It evicts old ones of its own kind.
     """
 
-    def __init__(self, disk: DiskStore, may_write: Callable[[], bool]) -> None:
+    def __init__(self, disk: EncryptedTable, may_write: Callable[[], bool]) -> None:
         super().__init__()
         self._disk, self._may_write = disk, may_write
 

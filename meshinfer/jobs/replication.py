@@ -34,8 +34,8 @@ from meshinfer.jobs.outboxes import Outboxes
 from meshinfer.jobs.privacy import CopyPrivacy
 from meshinfer.jobs.requests import ASK_SECONDS, REACH_SECONDS, DetachedRequests
 from meshinfer.jobs.sealing import SavedState
-from meshinfer.jobs.storage import CopyStorage
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.storage import VolatileStorage
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.jobs.summaries import ask_for_summaries, first_page
 from meshinfer.jobs.tombstones import Tombstones, name_of
 from meshinfer.jobs.unsealing import Unsealing
@@ -86,9 +86,9 @@ class ReplicatedRequests(DetachedRequests):
         self,
         this_node: ThisNode,
         removed_keys: Callable[[], frozenset[str]] = frozenset,
-        store: CopyStore | None = None,
+        store: CopyTable | None = None,
         topic: str = "",
-        storage: CopyStorage | None = None,
+        storage: VolatileStorage | None = None,
     ) -> None:
         self._tombstones_name = f"deleted-{topic or 'responses'}.json"
         self._tombstones = Tombstones(this_node.settings.home / self._tombstones_name)

@@ -24,8 +24,8 @@ from meshinfer.jobs.journal import Diverged, Journal, RequestOutcome, Value, Val
 from meshinfer.jobs.ledger import CopyLedger
 from meshinfer.jobs.ownership import DataRights, rights_of
 from meshinfer.jobs.privacy import CopyPrivacy
-from meshinfer.jobs.storage import CopyStorage
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.storage import VolatileStorage
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones, handle_for
 from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest, Tombstone
 from meshinfer.wire.requests import Waiting
@@ -145,9 +145,12 @@ class DetachedRequests:
     """Runs and stores requests that outlive their connection, on one node. A subclass adds replication."""
 
     def __init__(
-        self, store: CopyStore | None = None, storage: CopyStorage | None = None, tombstones: Tombstones | None = None
+        self,
+        store: CopyTable | None = None,
+        storage: VolatileStorage | None = None,
+        tombstones: Tombstones | None = None,
     ) -> None:
-        self._storage = storage or CopyStorage(store)
+        self._storage = storage or VolatileStorage(store)
         self.store = self._storage.store
         self._ledger = CopyLedger(self.store, tombstones or Tombstones(None), self.is_same)
         self.owners = self._storage.owners

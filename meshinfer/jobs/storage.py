@@ -1,4 +1,4 @@
-"""Where a node keeps replicated requests and files: `CopyStorage` in memory, and `DiskCopyStorage` also on disk."""
+"""Where a node keeps replicated requests and files: `VolatileStorage` in memory, and `DurableStorage` also on disk."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
 from meshinfer.base.ids import SessionId, handle_of
 from meshinfer.jobs.database import BATCHES, RESPONSES, CopyDatabase, DatabaseDamaged
-from meshinfer.jobs.disk import DiskChanges, DiskStore
+from meshinfer.jobs.disk import DiskChanges, EncryptedTable
 from meshinfer.jobs.journal import ValuePart
 from meshinfer.jobs.migration import Migration
 from meshinfer.jobs.ownership import OwnerKeys
-from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, RESPONSE_BYTES, BatchStore, ResponseStore
+from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, RESPONSE_BYTES, BatchTable, ResponseTable
 from meshinfer.jobs.sealing import SavedState, encrypted_part
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.node.records.files import last_mesh_id
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.warning_topics import WarningTopic
@@ -35,15 +35,15 @@ _WARNING_SECONDS = 24 * 3600.0
 _UNSAVED = "new responses cannot be saved on this laptop's disk, so a restart may lose them. Free some disk space"
 
 
-class CopyStorage:
+class VolatileStorage:
     """Keeps replicated requests only in memory, so its methods for saving do nothing."""
 
     is_synchronous = False
     """Whether a follower acknowledges only what is on its disk."""
     noun = "stored responses"
 
-    def __init__(self, store: CopyStore | None = None, owners: OwnerKeys | None = None) -> None:
-        self.store, self.owners = CopyStore() if store is None else store, owners or OwnerKeys()
+    def __init__(self, store: CopyTable | None = None, owners: OwnerKeys | None = None) -> None:
+        self.store, self.owners = CopyTable() if store is None else store, owners or OwnerKeys()
         self.failure: NoRoom | None = None
         """Why the latest changes are not saved."""
         self.on_loss: Callable[[set[bytes]], Sequence[str]] = lambda _digests: ()
@@ -108,7 +108,7 @@ class CopyStorage:
         return False
 
 
-class DiskCopyStorage(CopyStorage):
+class DurableStorage(VolatileStorage):
     """Keeps `BATCHES` or `RESPONSES` in an SQLite file in this node's home. The constructor blocks on disk I/O.
 
     After a restart, a node is not the origin of any copy that it loads. The nodes elect one, as after a failure.
@@ -120,10 +120,10 @@ class DiskCopyStorage(CopyStorage):
         self._migration = Migration(database, owners, last_mesh_id(home))
         rows, mesh_ids = self._migration.load(), this_node.mesh_ids()
         if kind == RESPONSES:
-            self.disk = DiskStore(database, rows, RESPONSE_BYTES, mesh_ids)
-            super().__init__(ResponseStore(self.disk, self._may_write), owners)
+            self.disk = EncryptedTable(database, rows, RESPONSE_BYTES, mesh_ids)
+            super().__init__(ResponseTable(self.disk, self._may_write), owners)
         else:
-            self.disk = BatchStore(database, rows, BATCH_BYTES, mesh_ids)
+            self.disk = BatchTable(database, rows, BATCH_BYTES, mesh_ids)
             super().__init__(self.disk, owners)
             self.is_synchronous, self.noun = True, "files and batches"
         self.failure = database.refusal

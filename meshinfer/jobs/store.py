@@ -130,7 +130,7 @@ class RequestCopy:
         follower.is_in_sync, follower.behind_since = False, math.inf
 
 
-class CopyStore:
+class CopyTable:
     """This node's stored requests and files by id, in the order of their arrival. Threads may call `get`."""
 
     def __init__(self, limit_bytes: int = MEMORY_BYTES) -> None:

@@ -17,7 +17,7 @@ from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.jobs.requests import ASK_SECONDS
-from meshinfer.jobs.storage import CopyStorage
+from meshinfer.jobs.storage import VolatileStorage
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.codec import decode, encode
 from meshinfer.wire.detached import MAX_BATCH, RequestHeader, SealedReply, UnsealRequest
@@ -32,7 +32,7 @@ class Unsealing:
     """`unseal` moves this node's copies with the given ids into its store. `method` is the name of the RPC."""
 
     def __init__(
-        self, this_node: ThisNode, storage: CopyStorage, unseal: Callable[[Iterable[str]], None], method: str
+        self, this_node: ThisNode, storage: VolatileStorage, unseal: Callable[[Iterable[str]], None], method: str
     ) -> None:
         self._this_node, self._storage, self._unseal, self._method = this_node, storage, unseal, method
         self._unasked, self._news = set[NodeId](), ChangeSignal()

@@ -21,7 +21,7 @@ from meshinfer.base.ids import SessionId, handle_of
 from meshinfer.jobs import database
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ownership import OwnerKeys
-from meshinfer.jobs.storage import DiskCopyStorage
+from meshinfer.jobs.storage import DurableStorage
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.transport.owner_identity import OwnerIdentity
 from meshinfer.wire.detached import BATCH, JournalVersion, RequestHeader
@@ -71,7 +71,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> FaultyDisk:
 
 @dataclass
 class StoredHome:
-    """A `DiskCopyStorage` without an agent."""
+    """A `DurableStorage` without an agent."""
 
     home: Path
     warnings: list[str] = field(default_factory=list[str])
@@ -89,7 +89,7 @@ class StoredHome:
             in_thread=in_thread,
             mesh=SimpleNamespace(warn=lambda _topic, text: self.warnings.append(text)),
         )
-        self.storage = DiskCopyStorage(
+        self.storage = DurableStorage(
             cast("Any", node), OwnerKeys(OwnerIdentity(self.laptop, f"secret of {self.laptop}"))
         )
         self.store, self.storage._is_deleted = self.storage.disk, lambda _: False

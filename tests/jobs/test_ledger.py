@@ -16,7 +16,7 @@ from meshinfer.jobs.effects import CopyPeer, CopyView
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ledger import CopyLedger
 from meshinfer.jobs.privacy import CopyPrivacy
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones
 from meshinfer.wire.detached import HeldCopy, JournalAck, JournalUpdate, JournalVersion, RequestHeader
 
@@ -24,14 +24,14 @@ VIEW = CopyView(0.0, 1000.0, NodeId("own"))
 PEERS = {NodeId("one"): CopyPeer(0, True), NodeId("other"): CopyPeer(0, True)}
 
 
-def ledger_of(store: CopyStore) -> CopyLedger:
+def ledger_of(store: CopyTable) -> CopyLedger:
     ledger = CopyLedger(store, Tombstones(None), operator.eq)
     ledger.follow_peers(PEERS, VIEW)
     return ledger
 
 
-def batch_store(directory: Path, limit_bytes: int = quotas.BATCH_BYTES) -> CopyStore:
-    return quotas.BatchStore(CopyDatabase(directory), SavedRows(), limit_bytes)
+def batch_store(directory: Path, limit_bytes: int = quotas.BATCH_BYTES) -> CopyTable:
+    return quotas.BatchTable(CopyDatabase(directory), SavedRows(), limit_bytes)
 
 
 def header_of(name: str, key_id: str = "") -> RequestHeader:
@@ -47,7 +47,7 @@ def keep(ledger: CopyLedger, name: str, size_bytes: int, key_id: str = "") -> Re
 
 
 def test_a_guests_responses_evict_only_its_own():
-    ledger = ledger_of(CopyStore(100_000))
+    ledger = ledger_of(CopyTable(100_000))
     others = [keep(ledger, "owner", 60_000), keep(ledger, "other", 10_000, "other")]
     flood = [keep(ledger, f"guest {each}", 5000, "guest") for each in range(50)]
     assert [each.is_dropped for each in (*others, flood[0], flood[-1])] == [False, False, True, False]
@@ -111,7 +111,7 @@ def test_one_of_two_origins_goes_on_without_room_for_both_versions(
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_an_origin_that_has_yielded_follows_its_successor(has_ended: bool):
-    ledger = ledger_of(CopyStore())
+    ledger = ledger_of(CopyTable())
     own = ledger.open(header_of("batch"), VIEW, is_copied=True)
     if has_ended:
         own.journal.end("cancelled")
@@ -129,7 +129,7 @@ def test_an_origin_that_has_yielded_follows_its_successor(has_ended: bool):
 
 
 def test_each_laptop_is_asked_before_a_copy_counts_as_the_only_one():
-    ledger = ledger_of(CopyStore())
+    ledger = ledger_of(CopyTable())
     copy = keep(ledger, "file", 10)
     for refused in ([], [copy]):
         list(copy.followers.values())[-1].is_refusing = True
@@ -139,7 +139,7 @@ def test_each_laptop_is_asked_before_a_copy_counts_as_the_only_one():
 
 @pytest.mark.parametrize("origin_stays", [True, False])
 def test_a_removed_holder_drops_its_copy_only_if_the_origin_stays(origin_stays: bool):
-    ledger = ledger_of(CopyStore())
+    ledger = ledger_of(CopyTable())
     copy = keep(ledger, "file", 10, "guest")
     copy.is_origin, copy.version = False, JournalVersion(1, NodeId("one"))
     origin = HeldCopy(copy.header.request_id, copy.version, copy.journal.usable, True, origin_stays)

@@ -22,7 +22,7 @@ from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.base.polling import wait_until
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.jobs.requests import DetachedRequests
-from meshinfer.jobs.store import CopyStore
+from meshinfer.jobs.store import CopyTable
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.images.pictures import data_url
 from tests.tools.backend import FakeBackend, Script
@@ -281,7 +281,7 @@ async def test_a_request_whose_client_never_learns_its_id_is_deleted(tmp_path: P
 
 async def test_memory_is_limited_and_running_responses_come_first(tmp_path: Path):
     backend = FakeBackend(tmp_path)
-    backend.detached = DetachedRequests(CopyStore(limit_bytes=40_000))
+    backend.detached = DetachedRequests(CopyTable(limit_bytes=40_000))
     async with running(tmp_path, backend=backend) as server:
         stored = [await create(server, metadata={"note": str(number) * 9000}) for number in range(5)]
         statuses = [(await server.http("GET", f"{RESPONSES}/{each}")).status_code for each in stored]
@@ -304,7 +304,7 @@ async def test_memory_is_limited_and_running_responses_come_first(tmp_path: Path
 
 async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp_path: Path):
     backend = FakeBackend(tmp_path, script=Script("Paris.", pace=trio.Event()))
-    backend.detached = DetachedRequests(CopyStore(limit_bytes=120_000))
+    backend.detached = DetachedRequests(CopyTable(limit_bytes=120_000))
     async with running(tmp_path, backend=backend) as server:
         key = (await server.http("POST", "/keys", json={"name": "guest"})).json()["key"]
         for headers, size_bytes in (({"authorization": f"Bearer {key}"}, 70_000), ({}, 20_000)):
