@@ -25,6 +25,7 @@ from meshinfer.jobs.storage import DurableStorage
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.transport.owner_identity import OwnerIdentity
 from meshinfer.wire.detached import BATCH, JournalVersion, RequestHeader
+from tests.tools.stored_copies import has_rows, is_committed
 
 PAGE = 4096
 ORIGIN_OF_0_8_0 = "12D3KooWDBJi117KCM45YrtVswSHohYLr1m1Vg3JySRxySaFmEKh"
@@ -183,6 +184,16 @@ async def test_a_crash_at_each_write_leaves_whole_copies_of_before_or_after_it(t
             assert await restarted.contents() in (before, after)
             assert (restarted.store.lost, restarted.store.database.is_damaged) == ([], False)
         assert await StoredHome(stored.home).contents() == (before := after)
+
+
+async def test_the_bytes_of_a_first_write_are_no_copy_until_the_file_has_its_name(tmp_path: Path):
+    (stored := StoredHome(tmp_path / "home")).add("file")
+    crashed, move = tmp_path / "crashed", database.move
+    with mock.patch.object(database, "move", lambda *paths: (shutil.copytree(stored.home, crashed), move(*paths))):
+        await stored.save()
+    assert (has_rows(crashed, "file"), is_committed(crashed, "file")) == (True, False)
+    assert await StoredHome(crashed).contents() == {}
+    assert is_committed(stored.home, "file")
 
 
 @pytest.mark.ci

@@ -17,7 +17,7 @@ from tests.releases.conftest import copy_home
 from tests.tools.product.promises import found_in
 from tests.tools.real_agents.agent_group import HTTP, agent_group, get, wait_for
 from tests.tools.real_agents.machines import OneMachine
-from tests.tools.stored_copies import has_rows
+from tests.tools.stored_copies import is_committed
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.posix("it starts the old nodes with env")]
 
@@ -91,7 +91,7 @@ def test_an_update_in_turn_is_explained_and_loses_nothing(tmp_path: Path) -> Non
             assert get(each, "/members")["other_releases"] == []
         ask = {"model": "tiny-llama", "input": ROWS[0], "max_output_tokens": 2}
         response = HTTP.post(f"{second.url}/v1/responses", json=ask, timeout=120).raise_for_status().json()
-        wait_for("n0 has the response", SETTLE_SECONDS, lambda: has_rows(first.home, response["id"][-32:]))
+        wait_for("n0 has the response", SETTLE_SECONDS, lambda: is_committed(first.home, response["id"][-32:]))
 
         for name in ("n0", "n1"):
             group.kill(name)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 from meshinfer.base.cipher import Cipher
@@ -27,6 +29,15 @@ def has_rows(home: Path, request_id: str) -> bool:
     """Whether a database has a request's handle anywhere, including its free pages."""
     paths = (path for each in DIRECTORIES for path in (home / each).glob("*.*"))
     return any(handle_of(request_id).encode() in path.read_bytes() for path in paths)
+
+
+def is_committed(home: Path, request_id: str) -> bool:
+    """Whether a crash would leave the request in a home. `has_rows` also finds the bytes of an unfinished write."""
+    for path in filter(Path.exists, (CopyDatabase(home / each).path for each in DIRECTORIES)):
+        with closing(sqlite3.connect(path, timeout=30)) as database:
+            if database.execute("SELECT 1 FROM requests WHERE id = ?", (handle_of(request_id),)).fetchall():
+                return True
+    return False
 
 
 def unused_parts(home: Path) -> int:
