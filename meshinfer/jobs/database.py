@@ -37,6 +37,8 @@ _TABLES = (
     "CREATE TABLE requests (id TEXT PRIMARY KEY, state BLOB NOT NULL)",
     "CREATE TABLE journals (id TEXT, start INTEGER, data BLOB NOT NULL, PRIMARY KEY (id, start))",
 )
+_SETTINGS = ("synchronous = EXTRA", "fullfsync = ON", "secure_delete = ON", "temp_store = MEMORY")
+"""A commit is the deletion of the rollback journal, which only EXTRA syncs. Only fullfsync flushes a Mac's drive."""
 _CHECKED_BYTES = 64 * MIB
 """A file up to this size gets a full integrity check at start-up, which takes about 0.3 s.
 
@@ -284,8 +286,9 @@ def _transaction(path: Path, journal_mode: str = "DELETE") -> Generator[sqlite3.
     if not path.parent.exists():
         make_private_directory(path.parent)
         exclude_from_backups(path.parent)
+        sync(path.parent.parent)
     with closing(_connect(path)) as database:  # closing rolls back
-        for setting in ("secure_delete = ON", "temp_store = MEMORY", f"journal_mode = {journal_mode}"):
+        for setting in (*_SETTINGS, f"journal_mode = {journal_mode}"):
             database.execute(f"PRAGMA {setting}")
         if is_new := _is_empty(database):
             database.execute("PRAGMA auto_vacuum = FULL")

@@ -458,6 +458,10 @@ def sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+        # A Mac's fsync leaves the bytes in the drive's cache. A directory is synced last, so one flush covers its files.
+        if sys.platform == "darwin" and path.is_dir():
+            with suppress(OSError):  # some file systems lack it
+                fcntl.fcntl(descriptor, _F_FULLFSYNC)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):  # network disks cannot sync a directory
             raise
@@ -523,6 +527,7 @@ def clone(source: Path, target: Path) -> bool:
 
 
 _F_PUNCHHOLE, _PUNCH_AND_KEEP_SIZE = 99, 3
+_F_FULLFSYNC = 51
 _FICLONE = 0x40049409
 
 

@@ -39,6 +39,7 @@ class FaultyDisk:
     before_statement: Callable[[], None] = lambda: None
     is_full: bool = False
     """Whether no file can grow, including a rollback journal."""
+    syncs: bool = False
 
 
 @pytest.fixture(autouse=True)
@@ -48,6 +49,8 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> FaultyDisk:
     class Connection(sqlite3.Connection):
         def execute(self, *arguments: Any) -> sqlite3.Cursor:
             faults.before_statement()
+            if arguments[0].startswith("PRAGMA synchronous") and not faults.syncs:
+                return self.cursor()
             if faults.is_full and arguments[0] == "BEGIN IMMEDIATE":
                 pages = super().execute("PRAGMA page_count").fetchone()[0]
                 super().execute(f"PRAGMA max_page_count = {max(1, pages)}")
@@ -184,6 +187,13 @@ async def test_a_crash_at_each_write_leaves_whole_copies_of_before_or_after_it(t
             assert await restarted.contents() in (before, after)
             assert (restarted.store.lost, restarted.store.database.is_damaged) == ([], False)
         assert await StoredHome(stored.home).contents() == (before := after)
+
+
+def test_a_commit_is_synced_as_a_power_cut_requires(tmp_path: Path, disk: FaultyDisk):
+    disk.syncs = True
+    with database._transaction(tmp_path / "batches" / "batches.sqlite") as connection:
+        settings = [connection.execute(f"PRAGMA {each}").fetchone()[0] for each in ("fullfsync", "journal_mode")]
+        assert (*settings, *connection.execute("SELECT * FROM pragma_synchronous").fetchone()) == (1, b"delete", 3)
 
 
 async def test_the_bytes_of_a_first_write_are_no_copy_until_the_file_has_its_name(tmp_path: Path):
