@@ -22,7 +22,7 @@ from typing import NamedTuple
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import MIB
 from meshinfer.jobs.journal import ValuePart
-from meshinfer.jobs.pages import CellAddress, PageFile
+from meshinfer.jobs.pages import CellAddress, ChangedPages, PageFile
 from meshinfer.system.files import exclude_from_backups, move, remove, sync
 from meshinfer.system.privacy import make_private_directory
 
@@ -84,6 +84,8 @@ class CopyDatabase:
         self._rebuilt = directory / f"{directory.name}.new"
         self._cells: dict[bytes, CellAddress] | None = None
         """The location of each intact data chunk in a damaged database file, by digest. None if it is undamaged."""
+        self._has_clean_gaps = False
+        """Whether no page has stray copies of rows. A deletion then need not search the pages that it leaves alone."""
         self._lock = threading.RLock()
 
     @property
@@ -136,7 +138,7 @@ class CopyDatabase:
             if not self.path.exists():  # a crash must leave no empty file, because that counts as damage
                 self.rebuild(rows, parts.items(), ())
                 return
-            with _transaction(self.path) as database:
+            with self._changing() as database:
                 _delete(database, removed, freed)
                 _insert(database, rows, parts.items())
 
@@ -147,7 +149,7 @@ class CopyDatabase:
         """
 
         def delete_from(at: int, journal_mode: str) -> None:
-            with _transaction(self.path, journal_mode) as database:
+            with self._changing(journal_mode) as database:
                 _delete(database, () if at else removed, freed[at : at + _DELETED_PARTS])
                 _insert(database, () if at else rows, ())
 
@@ -172,11 +174,12 @@ class CopyDatabase:
                     _insert(database, (), parts)
                     if _insert(database, rows, found) < len(copied):
                         raise self._damage("a part is missing")
+                _zero_gaps(self._rebuilt, ChangedPages())
                 remove(_journal_of(self.path))
                 move(self._rebuilt, self.path)
             finally:
                 _remove_with_journal(self._rebuilt)
-            self._cells, self.is_outdated = None, False
+            self._cells, self.is_outdated, self._has_clean_gaps = None, False, True
             sync(self.path.parent)
 
     def erase(self) -> None:
@@ -215,9 +218,9 @@ class CopyDatabase:
                     is_intact = False
             if not is_intact:
                 raise self._damage("its content is inconsistent")
-            # Overwrite deleted bytes with zeros, in case a crash came between a deletion and its overwriting.
-            with suppress(NoRoom):
-                self.zero_gaps()
+            with suppress(OSError):  # a crash may have come between a commit and its overwriting
+                _zero_gaps(self.path, ChangedPages())
+                self._has_clean_gaps = True
         return rows
 
     def _parts(self, digests: Iterable[bytes]) -> Generator[tuple[bytes, bytes]]:
@@ -239,9 +242,15 @@ class CopyDatabase:
                 if digest in self._cells and (row := pages.row(self._cells[digest])):
                     yield digest, row[-1]
 
-    def zero_gaps(self) -> None:
-        with self._access(), suppress(FileNotFoundError), self.path.open("r+b") as file:
-            PageFile(file).zero_gaps()
+    @contextmanager
+    def _changing(self, journal_mode: str = "DELETE") -> Generator[sqlite3.Connection]:
+        """Run one transaction, and then overwrite the stray copies of rows in the pages that it has written."""
+        with _transaction(self.path, journal_mode) as database:
+            yield database
+            changed = ChangedPages.of(_journal_of(self.path)) if self._has_clean_gaps else ChangedPages()
+            self._has_clean_gaps = False
+        _zero_gaps(self.path, changed)
+        self._has_clean_gaps = True
 
     def _damage(self, cause: object) -> DatabaseDamaged:
         return DatabaseDamaged(f"{self.path} is damaged: {cause}", do="try again", reason="disk")
@@ -313,6 +322,11 @@ def _insert(database: sqlite3.Connection, rows: Iterable[JournalRow], parts: Ite
         database.execute("REPLACE INTO requests VALUES (?, ?)", (handle, state))
         database.execute("REPLACE INTO journals VALUES (?, ?, ?)", (handle, start, data))
     return database.executemany("INSERT OR IGNORE INTO parts VALUES (?, ?)", parts).rowcount
+
+
+def _zero_gaps(path: Path, changed: ChangedPages) -> None:
+    with path.open("r+b") as file:
+        PageFile(file).zero_gaps(changed)
 
 
 def _journal_of(path: Path) -> Path:

@@ -51,8 +51,6 @@ class DiskChanges:
     freed: set[bytes] = field(default_factory=set[bytes])
     copied: set[bytes] | None = None
     """If set, the database file is rebuilt, and the parts with these names are copied from the old file."""
-    wipes: bool = False
-    """Whether the file is searched for stray bytes of deleted rows. That reads all its trees."""
 
     def __bool__(self) -> bool:
         return bool(self.rows or self.parts or self.removed or self.freed) or self.copied is not None
@@ -74,8 +72,8 @@ class EncryptedTable(CopyTable):
         """The copies that may have changed. Comparing all 10,000 for each write would take 15 ms."""
         self._in_file = {*rows.states, *rows.journals}
         """The copies that may have rows in the file. A write that reports a failure may still have been committed."""
-        self._deleted: dict[str, bool] = {}
-        """The copies that have left the store, and whether each was deleted rather than evicted."""
+        self._deleted: dict[str, None] = {}
+        """The copies that have left the store, and whose rows are still to be deleted."""
         for name, size in rows.part_sizes.items():
             self._file.hold(ValuePart(name, b"", size))
         for handle in sorted(self._in_file):
@@ -98,7 +96,7 @@ class EncryptedTable(CopyTable):
     def remove(self, copy: RequestCopy) -> None:
         super().remove(copy)
         if (handle := copy.header.handle) in self._in_file:
-            self._deleted[handle] = not copy.is_evicted
+            self._deleted[handle] = None
 
     def touch(self, copy: RequestCopy) -> None:
         """Have the next write look at this copy."""
@@ -142,7 +140,7 @@ class EncryptedTable(CopyTable):
 
     def discard_sealed(self, handle: str) -> None:
         if sealed := self.sealed.pop(handle, None):
-            self._deleted[handle] = True
+            self._deleted[handle] = None
             for name in sealed.state.names & self._file.parts.keys():
                 self._file.release(name)
 
@@ -160,7 +158,7 @@ class EncryptedTable(CopyTable):
 
     def _lose(self, handle: str) -> None:
         self.lost.append(handle)
-        self._deleted[handle] = True
+        self._deleted[handle] = None
 
     # --- writing --------------------------------------------------------------------------------
 
@@ -196,21 +194,21 @@ class EncryptedTable(CopyTable):
         self, handles: Iterable[str], before: Mapping[str, _Saved], is_wanted: Callable[[_Mark, _Mark | None], bool]
     ) -> DiskChanges:
         """The removals, and the rows of those `handles` that differ from `before`."""
-        rows, saved, wipes = list[JournalRow](), dict[str, _Saved](), any(self._deleted.values())
+        rows, saved = list[JournalRow](), dict[str, _Saved]()
         for handle in handles:
             old, copy = before.get(handle) or _Saved(None, SavedExtent()), self._by_handle.get(handle)
             if sealed := self.sealed.get(handle):
                 rows += sealed.rows(only_state=not self.database.is_damaged)
-                saved[handle], wipes = _Saved(None, SavedExtent(names=sealed.state.names)), True
+                saved[handle] = _Saved(None, SavedExtent(names=sealed.state.names))
             elif copy is None or (mark := self._mark(copy)) == old.mark:
                 self._touched.pop(handle, None)
             elif is_wanted(mark, old.mark):
                 extent = old.extent if old.mark and old.mark.journal is copy.journal else SavedExtent()
                 row, extent = row_of(copy, mark.mesh_id, self.disk_pool.addresses, extent)
                 rows.append(row)
-                saved[handle], wipes = _Saved(mark, extent), wipes or bool(mark.erased)
+                saved[handle] = _Saved(mark, extent)
         self._in_file.update(saved)
-        return DiskChanges(rows, saved, removed=[*self._deleted], wipes=wipes)
+        return DiskChanges(rows, saved, removed=[*self._deleted])
 
     def _mark(self, copy: RequestCopy) -> _Mark:
         journal, mesh_id = copy.journal, self.mesh_ids[0] if self.mesh_ids else ""
@@ -231,8 +229,6 @@ class EncryptedTable(CopyTable):
             database.write(changes.rows, changes.parts, changes.removed, changes.freed)
         else:
             database.delete(changes.rows, changes.removed, tuple(changes.freed))
-        if changes.wipes:
-            database.zero_gaps()
 
     def written(self, changes: DiskChanges) -> None:
         self.disk_pool.written(changes.parts)

@@ -62,6 +62,12 @@ class SendTombstones(NamedTuple):
     names: list[str]
 
 
+class PruneSealed(NamedTuple):
+    """Apply a new tombstone to the sealed copy with this handle, if there is one."""
+
+    handle: str
+
+
 CopySignal = Literal["copies", "unconfirmed", "deletions", "freed", "refusals"]
 """Names the background task to wake.
 
@@ -69,4 +75,4 @@ CopySignal = Literal["copies", "unconfirmed", "deletions", "freed", "refusals"]
 `refusals` offers refused copies again.
 """
 
-LedgerEffect = CopyEffect | SendJournal | SendTombstones | CopySignal
+LedgerEffect = CopyEffect | SendJournal | SendTombstones | PruneSealed | CopySignal

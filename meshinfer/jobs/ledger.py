@@ -20,7 +20,15 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from meshinfer.base.ids import NodeId, SessionId
-from meshinfer.jobs.effects import CopyEffect, CopyPeer, CopyView, LedgerEffect, SendJournal, SendTombstones
+from meshinfer.jobs.effects import (
+    CopyEffect,
+    CopyPeer,
+    CopyView,
+    LedgerEffect,
+    PruneSealed,
+    SendJournal,
+    SendTombstones,
+)
 from meshinfer.jobs.journal import Diverged, Fork, Journal, reconcile
 from meshinfer.jobs.privacy import CopyPrivacy
 from meshinfer.jobs.store import CopyTable, FollowerState, RequestCopy
@@ -502,7 +510,7 @@ class CopyLedger:
             self._erase_results(copy.header, copy.journal)
             if self.tombstones.covering(copy.header):
                 self.drop(copy)
-        self.effects += "deletions", SendTombstones(sorted(nodes - {sender}), [name_of(tombstone)])
+        self.effects += "deletions", PruneSealed(handle), SendTombstones(sorted(nodes - {sender}), [name_of(tombstone)])
 
     def follow_privacy(self, privacy: CopyPrivacy) -> None:
         self._end_arrivals(lambda header, _: privacy.forbids(header))

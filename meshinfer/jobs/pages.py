@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
+from itertools import chain
+from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 _MAGIC = b"SQLite format 3\0"
@@ -22,6 +25,8 @@ _TREE_ENTRIES = (1, 5)
 """The entry types with which an SQLite pointer map marks the root and the other pages of a b-tree."""
 _INTEGER_BYTES = (0, 1, 2, 3, 4, 6, 8, 8, 0, 0)
 """The size of a number in a record, indexed by SQLite's serial type."""
+_JOURNAL_HEADER = struct.Struct(">8xI4xIII")
+"""Of a rollback journal's segment: its number of pages, the file's earlier number, and the sizes of a sector and a page."""
 
 RawRow = tuple[bytes | str | int, ...]
 
@@ -29,6 +34,34 @@ RawRow = tuple[bytes | str | int, ...]
 class CellAddress(NamedTuple):
     page: int
     offset: int
+
+
+class ChangedPages(NamedTuple):
+    """The pages that a transaction may have written: those in `numbers`, and all after `last_old`. By default, all."""
+
+    numbers: Iterable[int] = ()
+    last_old: int = 0
+
+    @classmethod
+    def of(cls, journal: Path) -> ChangedPages:
+        """Read the rollback journal of a transaction that is about to commit. Without a valid one, all pages count.
+
+        The commit itself only moves pages into those that the transaction has freed, and `secure_delete` lists these.
+        """
+        numbers = set[int]()
+        with suppress(OSError, struct.error), journal.open("rb", buffering=0) as file:
+            *_, last_old, sector_bytes, page_bytes = _JOURNAL_HEADER.unpack(file.read(_JOURNAL_HEADER.size))
+            start, end, record_bytes = 0, file.seek(0, os.SEEK_END), page_bytes + 8
+            while sector_bytes and start + sector_bytes <= end:  # each spill of SQLite's cache begins a segment
+                file.seek(start)
+                start, count = start + sector_bytes, _JOURNAL_HEADER.unpack(file.read(_JOURNAL_HEADER.size))[0]
+                stop = min(end, start + count * record_bytes) if count else end  # the last segment has no count yet
+                for at in range(start, stop, record_bytes):
+                    file.seek(at)
+                    numbers.add(int.from_bytes(file.read(4)))
+                start = -(-stop // sector_bytes) * sector_bytes
+            return cls(sorted(numbers), last_old) if numbers else cls()
+        return cls()
 
 
 class PageFile:
@@ -64,21 +97,23 @@ class PageFile:
         except IndexError, ValueError:
             return ()
 
-    def zero_gaps(self) -> None:
-        """Overwrite the unallocated space of all b-tree pages. The file must have pointer maps.
+    def zero_gaps(self, changed: ChangedPages) -> None:
+        """Overwrite the unallocated space of the `changed` b-tree pages. The file must have pointer maps.
 
         When SQLite rebalances a tree, it can leave copies of moved rows there, which `secure_delete` misses later.
         """
-        entries, has_written = self._size // 5, False
-        for first in range(2, self._count + 1, entries + 1):
-            for number, kind in enumerate(self._page(first)[::5][:entries], first + 1):
-                if kind in _TREE_ENTRIES and (page := self._page(number))[0] in _PAGE_HEADER_BYTES:
-                    offsets = _cell_offsets(page, header := _PAGE_HEADER_BYTES[page[0]])
-                    start, end = header + 2 * len(offsets), min((int.from_bytes(page[5:7]), self._size, *offsets))
-                    if page[start:end].strip(b"\0"):
-                        self._file.seek((number - 1) * self._size + start)
-                        self._file.write(bytes(end - start))
-                        has_written = True
+        pointer_map, has_written = lru_cache(1)(self._page), False
+        for number in chain(changed.numbers, range(changed.last_old + 1, self._count + 1)):
+            entry = (number - 2) % (self._size // 5 + 1)
+            if number < 3 or not entry or pointer_map(number - entry)[5 * (entry - 1)] not in _TREE_ENTRIES:
+                continue
+            if header := _PAGE_HEADER_BYTES.get((page := self._page(number))[0]):
+                offsets = _cell_offsets(page, header)
+                start, end = header + 2 * len(offsets), min((int.from_bytes(page[5:7]), self._size, *offsets))
+                if page[start:end].strip(b"\0"):
+                    self._file.seek((number - 1) * self._size + start)
+                    self._file.write(bytes(end - start))
+                    has_written = True
         if has_written:
             self._file.flush()
             os.fsync(self._file.fileno())

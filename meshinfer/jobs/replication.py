@@ -26,6 +26,7 @@ from meshinfer.jobs.effects import (
     CopySignal,
     CopyView,
     LedgerEffect,
+    PruneSealed,
     SendJournal,
     SendTombstones,
 )
@@ -110,7 +111,7 @@ class ReplicatedRequests(DetachedRequests):
         """The requests that this node is fetching from other nodes, because one of its clients has asked for them."""
         self._signals = {each: ChangeSignal() for each in get_args(CopySignal)}
         self._watches = {each: signal.watch() for each, signal in self._signals.items()}
-        self._saving_tombstones, self._has_new_tombstones = trio.Lock(), False
+        self._saving_tombstones = trio.Lock()
         self._storage.on_loss = self._lose
         for copy in self.store:
             self._ledger.restored(copy)
@@ -170,16 +171,13 @@ class ReplicatedRequests(DetachedRequests):
             case CopyEffect("acknowledged", copy):
                 copy.released = max(copy.released, self._outboxes.released(copy))
                 self._wake(copy)
+            case PruneSealed(handle):
+                if self._storage.is_sealed(handle):
+                    self._prune_sealed([handle])
             case str() if effect != "freed":
-                self._has_new_tombstones |= effect == "deletions"
                 self._signals[effect].notify()
             case _:
                 super()._carry_out(effect)
-
-    def _act(self) -> None:
-        super()._act()
-        if self._has_new_tombstones:
-            self._prune_sealed()
 
     def _replicate(self, copy: RequestCopy) -> int:
         if not (copy.is_origin and copy.followers):
@@ -195,6 +193,7 @@ class ReplicatedRequests(DetachedRequests):
             if mesh_ids != (mesh_ids := self._this_node.mesh_ids()):
                 for copy in self._storage.follow_mesh(mesh_ids):
                     self._ledger.restored(copy)
+                self._unsealing.update_warning()
                 privacy = None
             if privacy != (privacy := self._privacy()):
                 self._ledger.follow_privacy(privacy)
@@ -358,16 +357,17 @@ class ReplicatedRequests(DetachedRequests):
         headers, _ = await self._unsealing.exchange(self._ledger.peers.keys() - self._this_node.mesh.doubtful())
         return [each for each in headers if not self._tombstones.covering(each)]
 
-    def _prune_sealed(self) -> bool:
-        """Apply deletions and expiry, which need no key. Returns whether sealed copies remain."""
-        privacy, self._has_new_tombstones = self._privacy(), False
+    def _prune_sealed(self, handles: Collection[str] | None = None) -> None:
+        """Apply deletions and expiry, which need no key, to all sealed copies or to those with these handles."""
+        privacy = None if handles else self._privacy()
 
         def is_gone(state: SavedState) -> bool:
-            return bool(self._tombstones.covering(state.header)) or privacy.forbids(state.header)
+            return bool(self._tombstones.covering(state.header) or (privacy and privacy.forbids(state.header)))
 
-        remain = self._storage.prune_sealed(is_gone, self._tombstones.erased_results)
-        self._unsealing.update_warning()
-        return remain
+        if not all(
+            each.is_ended for each in self._storage.prune_sealed(is_gone, self._tombstones.erased_results, handles)
+        ):
+            self._unsealing.update_warning()
 
     async def _follow_keys(self) -> None:
         """At a client's first call, unseal its copies with its key, and lock its copies from earlier releases."""
@@ -536,7 +536,8 @@ class ReplicatedRequests(DetachedRequests):
 
     async def _save_tombstones(self) -> bool:
         async with self._saving_tombstones:
-            return await self._this_node.in_thread(partial(self._tombstones.save, self._tombstones.pruned()))
+            with trio.CancelScope(shield=True):  # the new tombstones are handed out only once
+                return await self._this_node.in_thread(self._tombstones.saving())
 
     async def _keep_tombstones_saved(self) -> None:
         while True:
@@ -548,7 +549,8 @@ class ReplicatedRequests(DetachedRequests):
     async def _expire(self) -> None:
         """Periodically free expired requests and files. Reads check the expiry themselves, so a delay is harmless."""
         while True:
-            if not (self._prune_sealed() or len(self.store) or self._ledger.incoming):
+            self._prune_sealed()
+            if not (len(self.store) or self._ledger.incoming or self._storage.sealed() or self._storage.hidden()):
                 await self._watches["copies"].changed()
             await trio.sleep(ARRIVAL_SECONDS)
             self._ledger.expire(self._view())

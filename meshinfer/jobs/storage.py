@@ -102,10 +102,22 @@ class VolatileStorage:
         del mesh_ids
         return []
 
-    def prune_sealed(self, is_gone: Callable[[SavedState], bool], erased: Callable[[str], set[int]]) -> bool:
-        """Delete expired and `is_gone` sealed copies, and the `erased` results of a handle. Returns whether any remain."""
-        del is_gone, erased
+    def is_sealed(self, handle: str) -> bool:
+        del handle
         return False
+
+    def prune_sealed(
+        self,
+        is_gone: Callable[[SavedState], bool],
+        erased: Callable[[str], set[int]],
+        handles: Iterable[str] | None = None,
+    ) -> list[SavedState]:
+        """Delete the sealed copies that have expired or are gone, and the `erased` results of a handle.
+
+        With `handles`, no other copy is looked at. Returns the deleted ones.
+        """
+        del is_gone, erased, handles
+        return []
 
 
 class DurableStorage(VolatileStorage):
@@ -280,18 +292,27 @@ class DurableStorage(VolatileStorage):
         ids = (migrated.get(each.header.handle) or self.owners.unlocked(each.header) for each in self.sealed())
         return self.unseal(filter(None, ids))
 
-    def prune_sealed(self, is_gone: Callable[[SavedState], bool], erased: Callable[[str], set[int]]) -> bool:
-        for handle, sealed in tuple(self.disk.sealed.items()):
-            if time.time() >= sealed.state.expires_at or (
-                is_gone(sealed.state) and not self.disk.is_foreign(sealed.state)
-            ):
+    def is_sealed(self, handle: str) -> bool:
+        return handle in self.disk.sealed
+
+    def prune_sealed(
+        self,
+        is_gone: Callable[[SavedState], bool],
+        erased: Callable[[str], set[int]],
+        handles: Iterable[str] | None = None,
+    ) -> list[SavedState]:
+        deleted = list[SavedState]()
+        for handle in tuple(self.disk.sealed if handles is None else handles):
+            state = self.disk.sealed[handle].state
+            if time.time() >= state.expires_at or (is_gone(state) and not self.disk.is_foreign(state)):
                 self.disk.discard_sealed(handle)
                 self.note_change()
+                deleted.append(state)
                 continue
-            for position in erased(handle) - sealed.state.erased:
+            for position in erased(handle) - state.erased:
                 self.disk.erase_sealed_result(handle, position)
                 self.note_change()
-        return bool(self.disk.sealed)
+        return deleted
 
     # --- damage ---------------------------------------------------------------------------------
 

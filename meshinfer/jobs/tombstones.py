@@ -2,20 +2,26 @@
 
 They are saved, because that laptop may return after all others have restarted. They have a digest of the id, its
 *handle*: every laptop gets them, and the id of one deleted result file would give access to the batch's other one.
+
+Each line of the file is a JSON object of names and expiry times. A deletion appends one, and now and then the file is
+written again as a single line.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from meshinfer.base.ids import handle_of
-from meshinfer.system.files import read_state, write_atomically
+from meshinfer.system.files import read_file, sync, write_atomically
 from meshinfer.wire.detached import RequestHeader, Tombstone, request_of_result_file, result_file_ids
 
 log = logging.getLogger(__name__)
@@ -44,7 +50,10 @@ class Tombstones:
 
     def __init__(self, path: Path | None) -> None:
         self._path, self._has_failed = path, False
-        stored = (read_state(path, dict[str, int]) if path else None) or {}
+        self._unsaved: dict[str, int] = {}
+        self._appendable = 0
+        """How many more tombstones may be appended before the file is written again, without the expired ones."""
+        stored = _read(path) if path else {}
         self._expiry = {_STORED_ID.sub(lambda old: handle_for(old[0]), name): at for name, at in stored.items()}
         """Unix time at which each tombstone expires, by name."""
 
@@ -77,25 +86,49 @@ class Tombstones:
         )
 
     def add(self, tombstone: Tombstone, wall_time: float | None = None) -> None:
-        self._expiry[name_of(tombstone)] = int((time.time() if wall_time is None else wall_time) + tombstone.seconds)
+        name, now = name_of(tombstone), time.time() if wall_time is None else wall_time
+        self._expiry[name] = self._unsaved[name] = int(now + tombstone.seconds)
 
-    def pruned(self) -> dict[str, int]:
-        """Drop the expired tombstones, and return a snapshot for `save`."""
+    def saving(self) -> Callable[[], bool]:
+        """A function that saves the present tombstones, and returns whether that succeeded. It blocks on disk I/O.
+
+        It must have returned before the next call.
+        """
+        new, self._unsaved = self._unsaved, {}
+        self._appendable -= len(new)
+        if self._appendable > 0 and not self._has_failed:
+            return partial(self._save, new, _append)
         now = time.time()
         valid = [each for each in self._expiry.items() if each[1] > now]
         if len(valid) > _MAX_TOMBSTONES:
             valid = sorted(valid, key=lambda each: (not each[0].partition(" ")[2], each[1]))[-_MAX_TOMBSTONES:]
-        self._expiry = dict(valid)
-        return dict(valid)
+        self._expiry, self._appendable = dict(valid), len(valid) // 4
+        return partial(self._save, dict(valid), write_atomically)
 
-    def save(self, snapshot: dict[str, int]) -> bool:
-        """Write `snapshot` to the file, and return whether that succeeded. Blocks on disk I/O."""
+    def _save(self, tombstones: dict[str, int], write: Callable[[Path, bytes], object]) -> bool:
         try:
-            if self._path:
-                write_atomically(self._path, msgspec.json.encode(snapshot))
+            if self._path and (tombstones or write is not _append):
+                write(self._path, msgspec.json.encode(tombstones))
             self._has_failed = False
         except OSError as error:  # a full disk must not prevent a deletion
             if not self._has_failed:
                 log.warning("%s cannot be written: %s", self._path, error.strerror)
             self._has_failed = True
         return not self._has_failed
+
+
+def _read(path: Path) -> dict[str, int]:
+    found = dict[str, int]()
+    with suppress(OSError):
+        for line in read_file(path).splitlines():
+            with suppress(msgspec.DecodeError, ValueError):  # a crash has cut it short
+                found |= msgspec.json.decode(line, type=dict[str, int])
+    return found
+
+
+def _append(path: Path, line: bytes) -> None:
+    with path.open("r+b") as file:
+        file.seek(0, os.SEEK_END)
+        file.write(b"\n" + line)
+    sync(path)
+    sync(path.parent)  # on a Mac, only this flushes the drive

@@ -21,6 +21,7 @@ from meshinfer.base.ids import SessionId, handle_of
 from meshinfer.jobs import database
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ownership import OwnerKeys
+from meshinfer.jobs.pages import ChangedPages, PageFile
 from meshinfer.jobs.storage import DurableStorage
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.transport.owner_identity import OwnerIdentity
@@ -308,6 +309,34 @@ async def test_rows_that_sqlite_has_moved_leave_no_bytes(tmp_path: Path):
         await stored.save()
         assert not any(map(stored.has_bytes_of, gone))
     assert await StoredHome(tmp_path).contents() == {name: content_of(name) for name in names}
+
+
+@pytest.mark.ci
+async def test_each_write_leaves_no_stray_bytes_for_a_search_of_all_pages(tmp_path: Path, disk: FaultyDisk):
+    stored, rng, names = StoredHome(tmp_path), random.Random(2), list[str]()
+    for turn in range(12):
+        disk.syncs = turn % 4 == 3  # SQLite then divides its journal into segments
+        for name in (f"{'large' * (each == 0)}file {turn} {each}" for each in range(30)):
+            names.append(stored.add(name).request_id)
+        stored.delete(*(names.pop(rng.randrange(len(names))) for _ in range(12)))
+        await stored.storage.save()
+        before = (path := stored.store.database.path).read_bytes()
+        database._zero_gaps(path, ChangedPages())
+        assert path.read_bytes() == before
+
+
+async def test_a_deletion_reads_as_few_pages_among_many_copies(tmp_path: Path):
+    async def pages_read(copies: int) -> int:
+        stored = StoredHome(tmp_path / str(copies))
+        for each in range(copies):
+            stored.add(f"file {each}")
+        await stored.storage.save()
+        stored.delete("file 5")
+        with mock.patch.object(PageFile, "_page", autospec=True, side_effect=PageFile._page) as read:
+            await stored.storage.save()
+        return read.call_count
+
+    assert 0 < await pages_read(600) < 3 * await pages_read(20)
 
 
 async def test_a_full_disk_still_deletes_but_keeps_what_saved_journals_need(tmp_path: Path, disk: FaultyDisk):
