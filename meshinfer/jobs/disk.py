@@ -166,6 +166,10 @@ class EncryptedTable(CopyTable):
         saved = self._saved.get(copy.header.handle)
         return saved is not None and (not wholly or saved.mark == self._mark(copy))
 
+    def saved_length(self, copy: RequestCopy) -> int:
+        mark, extent = self._saved.get(copy.header.handle) or _Saved(None, SavedExtent())
+        return extent.length if mark and mark.journal is copy.journal else 0
+
     def changes(self) -> DiskChanges:
         """All that is to be written. This encrypts any parts that a thread has not."""
         self.disk_pool.encrypted({digest: encrypted_part(it) for digest, it in self.disk_pool.unencrypted().items()})

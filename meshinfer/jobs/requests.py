@@ -160,6 +160,7 @@ class DetachedRequests:
         self._has_left = False
         self._writers: dict[str, JournalWriter] = {}
         self._changes: dict[str, ChangeSignal] = {}
+        self._storage.on_write = self._wake_all
 
     def use(self, worker: JournalWorker) -> None:
         self._worker = worker
@@ -524,17 +525,20 @@ class DetachedRequests:
     def _readable(self, copy: RequestCopy, position: int) -> int:
         """The number of events that a client at `position` may read now.
 
-        Where versions of the response may diverge (a fork), this first asks the origin to commit to its own version.
+        They are on this node's disk too, because a restart that lacks an event may generate another. Where versions of
+        the response may diverge (a fork), this first asks the origin to commit to its own version.
         """
         if (fork := copy.journal.fork) and fork.position <= position < copy.events and not copy.wants_fork_closed:
             copy.wants_fork_closed = True
             self.changed(copy)
             self._ask_origin(copy)
+        committed = min(copy.released, self._storage.saved_length(copy))
+        events = copy.journal.events_within(committed)
         if fork := copy.journal.fork:
-            return min(fork.position, copy.events)
-        # Serve no events past a point of possible divergence until a follower knows that this version is being read.
-        # Otherwise that follower would refuse this client after a takeover.
-        return copy.events if copy.journal.fork_closed_at <= copy.released else position
+            return min(fork.position, events)
+        # Serve no events past a point of possible divergence until a follower and the disk know that this version is
+        # being read. Otherwise this client would be refused after a takeover.
+        return events if copy.journal.fork_closed_at <= committed else position
 
     async def cancel(self, copy: RequestCopy) -> None:
         """End a running request, and wait until it has ended. Raises PeerLost if its origin is out of reach."""
@@ -599,6 +603,10 @@ class DetachedRequests:
     def _wake(self, copy: RequestCopy) -> None:
         if (changes := self._changes.pop(copy.request_id, None)) is not None:
             changes.notify()
+
+    def _wake_all(self) -> None:
+        while self._changes:
+            self._changes.popitem()[1].notify()
 
     async def _confirm(self, copy: RequestCopy) -> None:
         """Wait for an update from the origin, which proves that this node's copy is not stale."""

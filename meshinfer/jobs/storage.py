@@ -28,8 +28,8 @@ from meshinfer.wire.warning_topics import WarningTopic
 log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 10.0
-_PACE_SECONDS = 0.25
-"""The least time between two writes of running responses. A crash of their only laptop loses so much of their tokens."""
+_PACE_SECONDS = 0.05
+"""The least time between two writes of running responses. Raising it makes their streams arrive in larger bursts."""
 _WARNING_SECONDS = 24 * 3600.0
 """How long `meshinfer status` warns that the database file was damaged."""
 _UNSAVED = "new responses cannot be saved on this laptop's disk, so a restart may lose them. Free some disk space"
@@ -48,6 +48,8 @@ class VolatileStorage:
         """Why the latest changes are not saved."""
         self.on_loss: Callable[[set[bytes]], Sequence[str]] = lambda _digests: ()
         """Called with the digests of damaged data chunks. Drops the requests that use them, and returns their ids."""
+        self.on_write: Callable[[], None] = lambda: None
+        """Called after each attempt to save, when `saved_length` may have risen."""
 
     async def run(self, is_deleted: Callable[[str], bool]) -> None:
         """Save changes until cancelled. `is_deleted` takes a handle."""
@@ -75,6 +77,10 @@ class VolatileStorage:
         """Whether the request is as safe as this node will make it, perhaps without its latest changes."""
         del wholly
         return self.store.get(request_id) is not None
+
+    def saved_length(self, copy: RequestCopy) -> int:
+        """How much of a journal is as safe as this node can make it at present."""
+        return copy.journal.usable
 
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
         """Read the bytes of the data chunks `parts`. Raises PeerLost if one is damaged or deleted."""
@@ -165,14 +171,14 @@ class DurableStorage(VolatileStorage):
             nursery.start_soon(self._end_warnings)
             self._report_losses(is_damaged=self._starts_damaged)
             while True:
-                unsaved = self._unsaved.watch()
+                unsaved, begun = self._unsaved.watch(), trio.current_time()
                 with suppress(NoRoom):
                     await self.save()
                 if self.failure and not self._database.refusal:
                     await trio.sleep(_RETRY_SECONDS)
                 else:
-                    await trio.sleep(0 if self.is_synchronous or not unsaved.has_changed else _PACE_SECONDS)
                     await unsaved.changed()
+                    await trio.sleep_until(begun + (0 if self.is_synchronous else _PACE_SECONDS))
 
     def note_change(self, copy: RequestCopy | None = None) -> None:
         if copy is None or self.is_on_disk(copy):
@@ -206,6 +212,8 @@ class DurableStorage(VolatileStorage):
                         with suppress(NoRoom):
                             await self._write(self.disk.deletions())
                     raise
+                finally:
+                    self.on_write()
                 if self.failure:
                     self._warn_of_unsaved("")
                 self.failure = self._database.refusal
@@ -227,6 +235,9 @@ class DurableStorage(VolatileStorage):
     def is_saved(self, request_id: str, *, wholly: bool = False) -> bool:
         copy = self.store.get(request_id)
         return copy is not None and (not self.is_on_disk(copy) or self.disk.is_saved(copy, wholly=wholly))
+
+    def saved_length(self, copy: RequestCopy) -> int:
+        return self.disk.saved_length(copy) if self.is_on_disk(copy) and not self.failure else copy.journal.usable
 
     async def _write_all(self) -> None:
         if plain := self.disk.disk_pool.unencrypted():

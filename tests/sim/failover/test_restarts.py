@@ -107,6 +107,30 @@ async def test_a_lone_laptop_continues_its_background_response(is_orderly: bool,
         assert response_text(await ended(laptop, f"/v1/responses/{request_id}")) == expected
 
 
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_stream_goes_on_after_each_crash_of_all_laptops(count: int, autojump_clock: MockClock):
+    async with laptops(count) as household:
+        laptop, body, events = household.laptops[0], ASK | {"max_output_tokens": 30}, list[Any]()
+        expected = response_text((await laptop.call("POST", "/v1/responses", body)).json)
+
+        def on_data(data: bytes) -> None:
+            events.extend(json.loads(line[6:]) for line in data.splitlines() if line.startswith(b"data: {"))
+            if crashes and len(events) >= crashes[0]:
+                del crashes[0]
+                for each in household.laptops:
+                    household.crash(each)
+
+        crashes = [8, 15]
+        await laptop.call("POST", "/v1/responses", body | {"background": True, "stream": True}, on_data=on_data)
+        while not laptop.is_up:
+            for each in household.laptops:
+                await household.boot(each)
+            path = f"/v1/responses/{events[0]['response']['id']}?stream=true&starting_after={len(events) - 1}"
+            assert (await laptop.call("GET", path, on_data=on_data)).status in (0, 200)
+        assert (crashes, [each["sequence_number"] for each in events]) == ([], [*range(len(events))])
+        assert "".join(each.get("delta", "") for each in events) == response_text(events[-1]["response"]) == expected
+
+
 async def test_no_disk_gets_a_response_that_refuses_it(autojump_clock: MockClock):
     async with laptops(2) as household:
         first, second = household.laptops
