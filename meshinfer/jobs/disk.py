@@ -20,7 +20,7 @@ from meshinfer.jobs.database import CopyDatabase, JournalRow, SavedRows
 from meshinfer.jobs.disk_pool import DiskPool
 from meshinfer.jobs.journal import Journal, ValuePart
 from meshinfer.jobs.sealing import SavedExtent, SavedState, SealedCopy, encrypted_part, row_of
-from meshinfer.jobs.store import CopyTable, FollowerState, RequestCopy
+from meshinfer.jobs.store import RUNNING_BYTES, CopyTable, FollowerState, RequestCopy
 from meshinfer.wire.detached import JournalVersion, RequestHeader
 
 
@@ -59,7 +59,9 @@ class DiskChanges:
 class EncryptedTable(CopyTable):
     """The copies in `database`, whose `rows` were loaded. `mesh_ids` are those of this node's mesh, the current one first."""
 
-    def __init__(self, database: CopyDatabase, rows: SavedRows, limit_bytes: int, mesh_ids: Sequence[str] = ()) -> None:
+    def __init__(
+        self, database: CopyDatabase, rows: SavedRows, mesh_ids: Sequence[str] = (), limit_bytes: int = RUNNING_BYTES
+    ) -> None:
         super().__init__(limit_bytes)
         self.pool = self.disk_pool = DiskPool()
         self.database, self.mesh_ids, self._file = database, mesh_ids, self.disk_pool.file

@@ -71,8 +71,6 @@ class PartPool:
         self.parts: dict[bytes, ValuePart] = {}
         self.size_bytes = 0
         """The total size of the pool's data chunks and of the request logs that use the pool."""
-        self.log_bytes = 0
-        """The logs' part of that. They are always in memory."""
         self._users = Counter[bytes]()
 
     def hold(self, part: ValuePart) -> ValuePart:
@@ -284,7 +282,6 @@ class Journal:
 
     def _grow(self, size_bytes: int) -> None:
         self.pool.size_bytes += size_bytes
-        self.pool.log_bytes += size_bytes
         self._account.size_bytes += size_bytes
 
     def _apply_next(self, *, is_ended: bool) -> bool:

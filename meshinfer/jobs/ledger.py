@@ -233,7 +233,7 @@ class CopyLedger:
             self._drop_incoming(header.request_id)
         is_new = not (own or copy)
         if own is None or own is copy:
-            has_room = self.store.takes(update, is_new=is_new)
+            has_room = self.store.takes(update, is_new=is_new, is_awaited=is_awaited)
         else:  # the update replaces this node's version, so only the difference in size counts
             has_room = bool(copy) or self.store.takes_more(update.size_bytes - own.size_bytes, header.client_key_id)
         if not has_room or (not is_writable and (is_new or update.parts)):
@@ -245,18 +245,15 @@ class CopyLedger:
         copy.journal.receive(update.offset, update.data, update.parts, is_ended=update.is_ended)
         copy.touched_at, copy.heard_at, copy.waiting = view.wall_time - update.age_seconds, view.now, update.waiting
         copy.followers = {node: FollowerState() for node in update.holders if node != view.node_id}
-        if copy is not own and self.store.is_overfull and not self.store.admits(update.size_bytes, ""):
-            self._drop_incoming(header.request_id)  # storing this copy would evict a running request
-            return _FULL
-        self.make_room(view.wall_time)
-        if copy.is_dropped:
-            return _FULL
         if copy is not own:
             if copy.journal.usable < (update.length if update.is_ended else length):
                 return _ack(copy, header, usable=0)
             copy = self._accept(copy, view)
             if copy.is_origin:
                 return JournalAck("outdated")
+        self.make_room(copy)
+        if copy.is_dropped:
+            return _FULL
         is_sender = header.needs_sender and header.laptop_id == view.laptop_id
         if is_sender and not (update.is_ended or view.is_leaving or view.is_departing):
             self._take_over(copy, copy.version.epoch, view, (peer,))
@@ -308,6 +305,7 @@ class CopyLedger:
         if decision == "adopt":
             self.effects.append(CopyEffect("stop", own))
             own.journal.close()
+            self.store.discharge(own)
             own.unlisted = {own.version.origin, *own.followers} - {view.node_id, later.version.origin, *later.followers}
             own.version, own.journal, own.followers, own.released = later.version, later.journal, later.followers, 0
             own.touched_at, own.heard_at, own.waiting = later.touched_at, later.heard_at, later.waiting
@@ -331,6 +329,7 @@ class CopyLedger:
             self.drop(copy)
         else:
             self._erase_results(copy.header, copy.journal)
+            self.store.charge(copy)  # it was stored before, so nothing gives way to it
             self.seek_origin(copy)
             self.effects.append("copies")
 
@@ -526,19 +525,19 @@ class CopyLedger:
             self.drop(copy, is_evicted=True)
         return [copy.header.request_id for copy in lost]
 
-    def make_room(self, wall_time: float) -> None:
-        """Evict ended requests while the store is overfull. If that is not enough, end the largest running one."""
-        if not self.store.is_overfull:
+    def make_room(self, copy: RequestCopy) -> None:
+        """Apply the limits after a change of `copy`. They affect only that request, and its sender's older ones."""
+        if copy.is_dropped:
             return
-        for copy in self.store.evictable(wall_time):
+        for older in self.store.charge(copy):
+            self.drop(older, is_evicted=True)
+        if not self.store.has_outgrown(copy):
+            return
+        if copy.is_origin:
+            copy.journal.fail(self.store.no_room(client_key_id=""))
+            self.effects += CopyEffect("stop", copy), CopyEffect("changed", copy)
+        else:
             self.drop(copy, is_evicted=True)
-        if self.store.is_overfull and (running := self.store.running()):
-            largest = max(running, key=lambda each: each.size_bytes)
-            if largest.is_origin:
-                largest.journal.fail(self.store.no_room(client_key_id=""))
-                self.effects += CopyEffect("stop", largest), CopyEffect("changed", largest)
-            else:
-                self.drop(largest, is_evicted=True)
 
     def expire(self, view: CopyView) -> None:
         for copy in self.store:

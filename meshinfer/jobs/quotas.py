@@ -1,4 +1,4 @@
-"""The two stores of a node that have a disk. Each has its own quota, so responses never displace a batch."""
+"""The two tables of a node that have a disk. Each has its own quota, so responses never displace a batch."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from itertools import chain
 
 from meshinfer.base.errors import NoRoom
 from meshinfer.base.units import GIB, MIB, format_bytes
+from meshinfer.jobs.budgets import SenderBudgets, charge_for
 from meshinfer.jobs.disk import EncryptedTable
 from meshinfer.jobs.journal import Journal
-from meshinfer.jobs.store import MAX_COPIES, CopyTable, RequestCopy
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.wire.detached import JournalUpdate, RequestHeader
 
 BATCH_BYTES = 4 * GIB
 """Size limit for all files and batches on a node. The embeddings of 50,000 texts take about 1 GB."""
-RESPONSE_BYTES = 2 * GIB
-"""Size limit for the stored responses on a node's disk."""
+MAX_COPIES = 10_000
+"""Maximum number of files and batches on a node. Each costs about 2 KB of overhead, and 2 µs per membership change."""
 BACKLOG_BYTES = 64 * MIB
 """While a disk fails, this much waits in memory to be written. Further responses count as memory only."""
 
@@ -23,15 +24,12 @@ BACKLOG_BYTES = 64 * MIB
 class BatchTable(EncryptedTable):
     """Files and batches. None is ever evicted, so new ones are refused instead."""
 
-    @property
-    def is_overfull(self) -> bool:
-        return False
-
     def admits(self, size_bytes: int, client_key_id: str) -> bool:
         """Whether another file or batch fits, or `size_bytes` more of an upload."""
         return len(self) < MAX_COPIES and self.usage(size_bytes, client_key_id).admits_new
 
-    def takes(self, update: JournalUpdate, *, is_new: bool) -> bool:
+    def takes(self, update: JournalUpdate, *, is_new: bool, is_awaited: bool = False) -> bool:
+        del is_awaited
         key_id = update.header.client_key_id
         if not is_new:
             return self.takes_more(sum(map(len, update.parts)), key_id)
@@ -56,12 +54,13 @@ class BatchTable(EncryptedTable):
 class ResponseTable(CopyTable):
     """Responses: the durable ones on `disk` if `may_write` allows it, and the others in memory.
 
-    A new response is never refused for the stored ones, because clients store by default. It evicts old ones of its own kind.
+    The running ones share `limit_bytes`. An ended one is charged to its sender in `budgets`.
     """
 
-    def __init__(self, disk: EncryptedTable, may_write: Callable[[], bool]) -> None:
+    def __init__(self, disk: EncryptedTable, may_write: Callable[[], bool], budgets: SenderBudgets) -> None:
         super().__init__()
-        self._disk, self._may_write = disk, may_write
+        self._disk, self._may_write, self.budgets = disk, may_write, budgets
+        self._running: dict[RequestCopy, None] = {}
 
     def __iter__(self) -> Iterator[RequestCopy]:
         return chain(super().__iter__(), iter(self._disk))
@@ -76,7 +75,7 @@ class ResponseTable(CopyTable):
         return super().with_handle(handle) or self._disk.with_handle(handle)
 
     def running(self) -> list[RequestCopy]:
-        return super().running() + self._disk.running()
+        return [each for each in self._running if not each.journal.is_ended]
 
     def new_journal(self, header: RequestHeader) -> Journal:
         # Another version of a copy stays where that is, because it may replace the copy's journal.
@@ -85,14 +84,37 @@ class ResponseTable(CopyTable):
         return self._disk.new_journal(header) if is_on_disk else super().new_journal(header)
 
     def add(self, copy: RequestCopy) -> None:
-        (self._disk if copy.journal.pool is self._disk.pool else super()).add(copy)
+        (self._disk if self._is_on_disk(copy) else super()).add(copy)
+        self._running[copy] = None
 
     def remove(self, copy: RequestCopy) -> None:
-        (self._disk if copy.journal.pool is self._disk.pool else super()).remove(copy)
+        self._running.pop(copy, None)
+        self.budgets.release(copy)
+        (self._disk if self._is_on_disk(copy) else super()).remove(copy)
 
-    @property
-    def is_overfull(self) -> bool:
-        return super().is_overfull or self._disk.is_overfull
+    def _is_on_disk(self, copy: RequestCopy) -> bool:
+        return copy.journal.pool is self._disk.pool
 
-    def evictable(self, now: float) -> Iterator[RequestCopy]:
-        return chain(super().evictable(now), self._disk.evictable(now))
+    def refusal(
+        self, header: RequestHeader, size_bytes: int, log_bytes: int = 0, *, is_copied: bool = True
+    ) -> NoRoom | None:
+        size_bytes += log_bytes
+        is_on_disk = header.is_durable and is_copied and self._may_write()
+        return self.budgets.refusal(
+            header, charge_for(size_bytes, log_bytes) if is_on_disk else charge_for(0, size_bytes)
+        )
+
+    def charge(self, copy: RequestCopy) -> Iterator[RequestCopy]:
+        if copy.journal.is_ended:
+            self._running.pop(copy, None)
+            return self.budgets.charge(copy, is_on_disk=self._is_on_disk(copy))
+        self._running[copy] = None
+        return iter(())
+
+    def discharge(self, copy: RequestCopy) -> None:
+        self.budgets.release(copy)
+
+    def has_outgrown(self, copy: RequestCopy) -> bool:
+        """Whether the running responses exceed their limit, and this one is the largest."""
+        sizes = [] if copy.journal.is_ended else [each.size_bytes for each in self.running()]
+        return sum(sizes) > self.limit_bytes and copy.size_bytes >= max(sizes)

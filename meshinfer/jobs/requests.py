@@ -138,7 +138,6 @@ class JournalWriter:
     def _written(self) -> None:
         self._copy.touched_at = time.time()
         self._requests.changed(self._copy)
-        self._requests.make_room()
 
 
 class DetachedRequests:
@@ -185,12 +184,14 @@ class DetachedRequests:
         `work` generates the response. If it is None, `JournalWorker.resume` does so from `values`, as after a takeover.
 
         Raises:
-            NoRoom: running requests take too much memory. NodeLeaving: this node is about to exit.
+            NoRoom: running requests take too much memory, or its result could not be kept. NodeLeaving: this node is about to exit.
         """
         if self._view().is_leaving:
             raise NodeLeaving("this node is leaving", do="try again at another node")
-        if not self.store.admits(self._size_of(values), header.client_key_id):
+        if not self.store.admits(size_bytes := self._size_of(values), header.client_key_id):
             raise self.no_room(header.client_key_id)
+        if refusal := self.store.refusal(header, size_bytes * header.is_durable, is_copied=is_copied):
+            raise refusal
         copy = self._open(header, is_copied=is_copied)
         for name, each in values.items():
             copy.journal.put(name, each)
@@ -198,21 +199,19 @@ class DetachedRequests:
             copy.journal.add_event(event)
         self._run(copy, work)
         self.changed(copy)
-        self.make_room()
         return copy
 
     def keep(
         self, header: RequestHeader, values: Mapping[str, Sequence[Value]], *, is_copied: bool, event: bytes = b""
     ) -> None:
-        """Store a file, or the results of a request that has ended with its connection."""
-        if self._privacy().forbids(header) or self._size_of(values) > self.store.limit_bytes:
+        """Store a file, or the results of a request that has ended with its connection. The caller has checked the room."""
+        if self._privacy().forbids(header):
             return
         copy = self._open(header, is_copied=is_copied)
         for name, each in values.items():
             copy.journal.put(name, each, is_kept=True)
         copy.journal.end("complete", event)
         self.changed(copy)
-        self.make_room()
 
     @contextmanager
     def uploading(self, header: RequestHeader) -> Generator[Journal]:
@@ -238,12 +237,6 @@ class DetachedRequests:
         if not self.store.usage(size_bytes, client_key_id).admits_results:
             raise self.no_room(client_key_id)
 
-    def make_room(self) -> None:
-        """Evict ended requests while the store is overfull. If that is not enough, end the largest running one."""
-        if self.store.is_overfull:
-            self._ledger.make_room(time.time())
-            self._act()
-
     def no_room(self, client_key_id: str = "") -> NoRoom:
         return self.store.no_room(client_key_id)
 
@@ -263,7 +256,7 @@ class DetachedRequests:
         return self._storage.is_on_disk(copy) and self._view().is_leaving
 
     def changed(self, copy: RequestCopy) -> None:
-        """Call this after any change of `copy`, to replicate and save the change and to wake the readers.
+        """Call this after any change of `copy`, to replicate and save it, to wake the readers and to apply the limits.
 
         At the origin, it first carries out what clients have asked for: a cancellation, or closing an open fork.
         """
@@ -276,6 +269,8 @@ class DetachedRequests:
         copy.released = max(copy.released, self._replicate(copy))
         self._wake(copy)
         self._storage.note_change(copy)
+        self._ledger.make_room(copy)
+        self._act()
 
     def _size_of(self, values: Mapping[str, Sequence[Value]]) -> int:
         return self.store.size_of(part for each in values.values() for value in each for part in value)

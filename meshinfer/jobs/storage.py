@@ -13,12 +13,13 @@ import trio
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
 from meshinfer.base.ids import SessionId, handle_of
+from meshinfer.jobs.budgets import SenderBudgets
 from meshinfer.jobs.database import BATCHES, RESPONSES, CopyDatabase, DatabaseDamaged
 from meshinfer.jobs.disk import DiskChanges, EncryptedTable
 from meshinfer.jobs.journal import ValuePart
 from meshinfer.jobs.migration import Migration
 from meshinfer.jobs.ownership import OwnerKeys
-from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, RESPONSE_BYTES, BatchTable, ResponseTable
+from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, BatchTable, ResponseTable
 from meshinfer.jobs.sealing import SavedState, encrypted_part
 from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.node.records.files import last_mesh_id
@@ -138,10 +139,10 @@ class DurableStorage(VolatileStorage):
         self._migration = Migration(database, owners, last_mesh_id(home))
         rows, mesh_ids = self._migration.load(), this_node.mesh_ids()
         if kind == RESPONSES:
-            self.disk = EncryptedTable(database, rows, RESPONSE_BYTES, mesh_ids)
-            super().__init__(ResponseTable(self.disk, self._may_write), owners)
+            self.disk = EncryptedTable(database, rows, mesh_ids)
+            super().__init__(ResponseTable(self.disk, self._may_write, SenderBudgets(owners.laptop_id)), owners)
         else:
-            self.disk = BatchTable(database, rows, BATCH_BYTES, mesh_ids)
+            self.disk = BatchTable(database, rows, mesh_ids, BATCH_BYTES)
             super().__init__(self.disk, owners)
             self.is_synchronous, self.noun = True, "files and batches"
         self.failure = database.refusal

@@ -1,4 +1,4 @@
-"""One node's copies of background requests and uploaded files, within limits for memory and age. Pure."""
+"""One node's copies of background requests and uploaded files, and the limit for running ones. Pure."""
 
 from __future__ import annotations
 
@@ -15,18 +15,11 @@ from meshinfer.jobs.shares import RUNNING_SHARE, StoreUsage
 from meshinfer.wire.detached import JournalUpdate, JournalVersion, RequestHeader
 from meshinfer.wire.requests import Waiting
 
-MEMORY_BYTES = 192 * MIB
-"""Memory limit for the responses that no disk holds, and again for the logs of those on disk.
+RUNNING_BYTES = 192 * MIB
+"""Size limit for the running responses. Ended ones are charged to their senders instead (`budgets`).
 
 A coding agent's conversation takes 0.1 to 1 MB, a photo about 4 MB, and a streamed token about 250 bytes.
 """
-_KEY_SHARE = 1 / 8
-"""When the store is full, a client's key that holds more than this fraction has its own requests evicted first.
-
-Raising it lets a key evict more of the owner's requests.
-"""
-MAX_COPIES = 10_000
-"""Maximum number of stored requests on a node. Each costs about 2 KB of overhead, and 2 µs per membership change."""
 
 
 @dataclass(eq=False, slots=True)
@@ -133,12 +126,11 @@ class RequestCopy:
 class CopyTable:
     """This node's stored requests and files by id, in the order of their arrival. Threads may call `get`."""
 
-    def __init__(self, limit_bytes: int = MEMORY_BYTES) -> None:
+    def __init__(self, limit_bytes: int = RUNNING_BYTES) -> None:
         self.limit_bytes = limit_bytes
         self.pool = PartPool()
         self._by_id: dict[str, RequestCopy] = {}
         self._by_handle: dict[str, RequestCopy] = {}
-        self._by_key = defaultdict[str, dict[str, RequestCopy]](dict)
         self._accounts = defaultdict[str, PartPool](PartPool)
         """The storage that each client's key uses, including uploads and requests that are still arriving."""
 
@@ -159,23 +151,12 @@ class CopyTable:
         return Journal(self.pool, self._accounts[header.client_key_id])
 
     def add(self, copy: RequestCopy) -> None:
-        self._by_id[copy.request_id] = self._by_key[copy.header.client_key_id][copy.request_id] = copy
-        self._by_handle[copy.header.handle] = copy
+        self._by_id[copy.request_id] = self._by_handle[copy.header.handle] = copy
 
     def remove(self, copy: RequestCopy) -> None:
-        del self._by_id[copy.request_id], self._by_key[copy.header.client_key_id][copy.request_id]
-        del self._by_handle[copy.header.handle]
+        del self._by_id[copy.request_id], self._by_handle[copy.header.handle]
         copy.journal.close()
         copy.is_dropped = True
-
-    @property
-    def is_overfull(self) -> bool:
-        """Whether the store exceeds its size or count limit, so that requests must be evicted."""
-        return self._is_too_large or len(self._by_id) > MAX_COPIES
-
-    @property
-    def _is_too_large(self) -> bool:
-        return self.pool.size_bytes > self.limit_bytes or self.pool.log_bytes > MEMORY_BYTES
 
     def usage(self, size_bytes: int, client_key_id: str) -> StoreUsage:
         """The store's usage if this key added `size_bytes`."""
@@ -190,8 +171,8 @@ class CopyTable:
     def no_room(self, client_key_id: str = "") -> NoRoom:
         del client_key_id
         return NoRoom(
-            f"the stored and running requests would exceed their {format_bytes(self.limit_bytes)} on this node",
-            do="wait for some to end, delete some, or send a smaller one",
+            f"the running requests would exceed their {format_bytes(self.limit_bytes)} on this node",
+            do="wait for some to end, or send a smaller one",
             reason="busy",
         )
 
@@ -211,38 +192,37 @@ class CopyTable:
         own = sum(each.size_bytes for each in running if client_key_id and each.header.client_key_id == client_key_id)
         return total + size_bytes <= limit and (not own or 2 * (own + size_bytes) <= limit - (total - own))
 
-    def takes(self, update: JournalUpdate, *, is_new: bool) -> bool:
-        """Whether there is room for an origin's update. An ended request always fits, because older ones are evicted."""
-        return not is_new or update.is_ended or self.admits(update.size_bytes, update.header.client_key_id)
+    def refusal(
+        self, header: RequestHeader, size_bytes: int, log_bytes: int = 0, *, is_copied: bool = True
+    ) -> NoRoom | None:
+        """Why a new response with so much data and log could not be kept after its end. Threads may call this."""
+        del header, size_bytes, log_bytes, is_copied
+        return None
+
+    def takes(self, update: JournalUpdate, *, is_new: bool, is_awaited: bool = False) -> bool:
+        """Whether there is room for an origin's update. If a client waits for it, only the running ones are limited."""
+        if not is_new:
+            return True
+        header, size_bytes = update.header, update.size_bytes
+        return (update.is_ended or self.admits(size_bytes, header.client_key_id)) and (
+            is_awaited or not self.refusal(header, size_bytes - update.length, update.length)
+        )
 
     def takes_more(self, size_bytes: int, client_key_id: str) -> bool:
         """Whether a request that this node already stores may grow by `size_bytes`."""
         del size_bytes, client_key_id
         return True
 
-    def evictable(self, now: float) -> Iterator[RequestCopy]:
-        """Yield the ended requests to remove, for as long as the store is overfull.
+    def charge(self, copy: RequestCopy) -> Iterator[RequestCopy]:
+        """Account for a change of `copy`. The result yields the ended requests to remove for it, one by one."""
+        del copy
+        return iter(())
 
-        They are taken from the client's key that holds most, if that exceeds its share, and otherwise from whoever holds
-        most. Old and large ones go first, so that a few photos do not evict all conversations of text.
-        """
-        queues: dict[str, Iterator[RequestCopy]] = {}
-        keys = [key for key, copies in self._by_key.items() if copies]
-        while keys and (self._is_too_large or len(self._by_id) > MAX_COPIES):
-            key = max(keys, key=self._eviction_rank)
-            if key not in queues:
-                ended = [each for each in self._by_key[key].values() if each.journal.is_ended]
-                if self._is_too_large:
-                    ended.sort(key=lambda each: (each.touched_at - now) * each.size_bytes)
-                queues[key] = iter(ended)
-            if copy := next(queues[key], None):
-                yield copy
-            else:
-                keys.remove(key)
+    def discharge(self, copy: RequestCopy) -> None:
+        """Undo `charge`, because the copy's journal is replaced."""
+        del copy
 
-    def _eviction_rank(self, key: str) -> tuple[bool, float]:
-        if self._is_too_large:
-            share = self._accounts[key].size_bytes / max(1, self.limit_bytes)
-        else:
-            share = len(self._by_key[key]) / MAX_COPIES
-        return bool(key) and share > _KEY_SHARE, share
+    def has_outgrown(self, copy: RequestCopy) -> bool:
+        """Whether a running request must end, because it has grown too large."""
+        del copy
+        return False

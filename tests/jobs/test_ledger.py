@@ -31,7 +31,7 @@ def ledger_of(store: CopyTable) -> CopyLedger:
 
 
 def batch_store(directory: Path, limit_bytes: int = quotas.BATCH_BYTES) -> CopyTable:
-    return quotas.BatchTable(CopyDatabase(directory), SavedRows(), limit_bytes)
+    return quotas.BatchTable(CopyDatabase(directory), SavedRows(), (), limit_bytes)
 
 
 def header_of(name: str, key_id: str = "") -> RequestHeader:
@@ -42,20 +42,12 @@ def keep(ledger: CopyLedger, name: str, size_bytes: int, key_id: str = "") -> Re
     copy = ledger.open(header_of(name, key_id), VIEW, is_copied=True)
     copy.journal.put("", [value_of(name.encode().ljust(size_bytes))], is_kept=True)
     copy.journal.end("complete")
-    ledger.make_room(VIEW.wall_time + 1)
+    ledger.make_room(copy)
     return copy
-
-
-def test_a_guests_responses_evict_only_its_own():
-    ledger = ledger_of(CopyTable(100_000))
-    others = [keep(ledger, "owner", 60_000), keep(ledger, "other", 10_000, "other")]
-    flood = [keep(ledger, f"guest {each}", 5000, "guest") for each in range(50)]
-    assert [each.is_dropped for each in (*others, flood[0], flood[-1])] == [False, False, True, False]
 
 
 def test_the_number_of_files_is_limited_at_admission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(quotas, "MAX_COPIES", 2)
-    monkeypatch.setattr("meshinfer.jobs.store.MAX_COPIES", 2)
     ledger = ledger_of(batch_store(tmp_path))
     batch = ledger.open(header_of("batch"), VIEW, is_copied=True)
     keep(ledger, "last", 10)

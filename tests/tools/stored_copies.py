@@ -8,8 +8,17 @@ from pathlib import Path
 
 from meshinfer.base.cipher import Cipher
 from meshinfer.base.ids import handle_of
-from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
+from meshinfer.jobs.budgets import SenderBudgets
+from meshinfer.jobs.database import DIRECTORIES, CopyDatabase, SavedRows
+from meshinfer.jobs.disk import EncryptedTable
+from meshinfer.jobs.quotas import ResponseTable
 from meshinfer.jobs.sealing import SealedCopy
+
+
+def responses_in_memory(directory: Path, budget_bytes: int, laptop_id: str = "this laptop") -> ResponseTable:
+    """The table of a laptop whose cache is off, and whose owner has this budget."""
+    disk = EncryptedTable(CopyDatabase(directory), SavedRows())
+    return ResponseTable(disk, lambda: False, SenderBudgets(laptop_id, budget_bytes))
 
 
 def stored_text(home: Path, request_id: str) -> bytes:

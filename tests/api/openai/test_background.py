@@ -26,6 +26,7 @@ from meshinfer.jobs.store import CopyTable
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.images.pictures import data_url
 from tests.tools.backend import FakeBackend, Script
+from tests.tools.stored_copies import responses_in_memory
 
 RESPONSES, CHAT = "/v1/responses", "/v1/chat/completions"
 HELLO: dict[str, Any] = {"model": MODEL, "input": "hello"}
@@ -281,7 +282,8 @@ async def test_a_request_whose_client_never_learns_its_id_is_deleted(tmp_path: P
 
 async def test_memory_is_limited_and_running_responses_come_first(tmp_path: Path):
     backend = FakeBackend(tmp_path)
-    backend.detached = DetachedRequests(CopyTable(limit_bytes=40_000))
+    backend.detached = DetachedRequests(responses_in_memory(tmp_path, 1_200_000))
+    backend.detached.store.limit_bytes = 40_000
     async with running(tmp_path, backend=backend) as server:
         stored = [await create(server, metadata={"note": str(number) * 9000}) for number in range(5)]
         statuses = [(await server.http("GET", f"{RESPONSES}/{each}")).status_code for each in stored]
@@ -299,7 +301,26 @@ async def test_memory_is_limited_and_running_responses_come_first(tmp_path: Path
         backend.script = Script("long " * 80)
         with pytest.raises(openai.APIError, match=r"would exceed|no memory"):
             await events_of(server, await create(server, background=True))
-        assert backend.detached.store.pool.size_bytes < 41_000
+        assert backend.detached.store.pool.size_bytes < 120_000
+
+
+async def test_a_full_laptop_answers_without_storing_and_refuses_only_background_work(tmp_path: Path):
+    backend = FakeBackend(tmp_path)
+    backend.detached = DetachedRequests(responses_in_memory(tmp_path, 500_000))
+    async with running(tmp_path, backend=backend) as server:
+        keys = [(await server.http("POST", "/keys", json={"name": name})).json()["key"] for name in "abcd"]
+        *others, last = ({"authorization": f"Bearer {key}"} for key in keys)
+        stored = [(await create(server, each), each) for each in (*others, {})]
+
+        reply = await server.http("POST", RESPONSES, json={**HELLO, "stream": False}, headers=last)
+        assert (reply.json()["status"], reply.json()["store"]) == ("completed", False)
+        assert "the response is not stored" in reply.headers["x-meshinfer-warning"]
+        assert (await server.http("GET", f"{RESPONSES}/{reply.json()['id']}", headers=last)).status_code == 404
+        assert (
+            await server.http("POST", RESPONSES, json={**HELLO, "background": True}, headers=last)
+        ).status_code == 503
+        for response_id, headers in stored:
+            assert (await server.http("GET", f"{RESPONSES}/{response_id}", headers=headers)).json()["store"] is True
 
 
 async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp_path: Path):

@@ -164,7 +164,7 @@ async def test_a_full_disk_is_reported_until_its_responses_are_saved(autojump_cl
 async def test_responses_evict_only_older_responses(autojump_clock: MockClock):
     async with laptops(1) as household:
         (laptop,) = household.laptops
-        file_id, laptop.node.services.detached.store._disk.limit_bytes = await upload(laptop), 5000
+        file_id, laptop.node.services.detached.store.budgets.owners_bytes = await upload(laptop), 10**6
         ids = [(await laptop.call("POST", "/v1/responses", ASK)).json["id"] for _ in range(8)]
         await restart(household, laptop)
         assert [(await laptop.call("GET", f"/v1/responses/{ids[at]}")).status for at in (0, -1)] == [404, 200]

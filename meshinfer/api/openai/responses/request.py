@@ -7,6 +7,7 @@ like a misspelling of a known one. Null means absent.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Literal, get_args
 
 from msgspec import Raw
@@ -20,7 +21,7 @@ from meshinfer.api.images.parts import attachments_in, left_out
 from meshinfer.api.openai.request import NO_DESCRIPTION, STREAM_OPTIONS, answer_format_of
 from meshinfer.api.openai.responses.items import Item, items_of, template_messages, without_image_data
 from meshinfer.api.openai.responses.output import REPORTED_SAMPLING, BackgroundDialect, ResponsesDialect
-from meshinfer.api.openai.responses.store import Remembered, StoredResponses, values_of
+from meshinfer.api.openai.responses.store import StoredResponses, values_of
 from meshinfer.api.openai.responses.tools import InputTools, callable_tools
 from meshinfer.api.openai.tools import MAX_TOOLS
 from meshinfer.api.parameters.field_rules import UnservedField, refuse_unserved, roots_of, unserved_warnings
@@ -183,10 +184,10 @@ class ResponsesApi:
         """Generate a response, as in OpenAI's Responses API."""
         parsed = parse_responses(body)
         key_id = facts.client_key_id
-        previous = self.memory.previous(parsed.previous_response_id, key_id) if parsed.previous_response_id else None
+        earlier = self.memory.previous(parsed.previous_response_id, key_id) if parsed.previous_response_id else ()
         given, outputs = items_of(parsed.input or []), dict[str, Any]()
         new = tuple(self.memory.referred(item, f"input.{index}", key_id, outputs) for index, item in enumerate(given))
-        return self._adapt(body, parsed, previous.items if previous else (), new, facts)
+        return self._adapt(body, parsed, earlier, new, facts)
 
     def adapt_again(
         self, body: Mapping[str, Any], items: Sequence[Item], facts: RequestFacts
@@ -235,7 +236,6 @@ class ResponsesApi:
             is_detached=parsed.background,
         )
         kept, image_bytes = items, sum(len(each.data) for each in attachments_in(messages))
-        # The store would reject a response whose images and documents exceed the limit.
         if parsed.store and earlier and image_bytes > (limit := self.memory.image_limit_bytes):
             if parsed.truncation != "auto":
                 what = f"the stored conversation's images and documents would have more than {format_bytes(limit)}"
@@ -246,27 +246,22 @@ class ResponsesApi:
         if compacts:
             kept = tuple(filter(_outlasts_compaction, kept))
         history = values_of(kept) if parsed.store else None
-        size_bytes = sum(len(part.data) for value in history or () for part in value)
-        image_bytes = min(image_bytes, size_bytes)
+        head = _head(parsed, facts)
+        size_bytes = sum(part.size_bytes for value in history or () for part in value)
+        size_bytes += sum(len(each) for each in head.values() if isinstance(each, Raw))
+        # A background response is refused instead, when it starts.
+        if parsed.store and not parsed.background and (refusal := self.memory.refusal(facts, size_bytes)):
+            asked = replace(asked, warnings=(*asked.warnings, f"the response is not stored: {refusal.what}"))
+            head["store"], history = False, None
 
         def keep(response: Mapping[str, Any]) -> None:
             if history is not None and not parsed.background:
-                sizes = size_bytes - image_bytes, {facts.request_id: image_bytes} if image_bytes else {}
-                remembered = Remembered(
-                    response,
-                    (*kept, *response["output"]),
-                    *sizes,
-                    client_key_id=facts.client_key_id,
-                    history=history,
-                    model_id=facts.model_id,
-                    is_copied=facts.allows_copies,
-                )
-                self.memory.keep(remembered)
+                self.memory.keep(facts, response, history)
 
         labels = {name: _label(body.get(name)) for name in ("safety_identifier", "prompt_cache_key")}
         dialect = (BackgroundDialect if parsed.background else ResponsesDialect)(
             facts.request_id,
-            _head(parsed, facts) | labels | {"service_tier": tier_of(body)},
+            head | labels | {"service_tier": tier_of(body)},
             stream=parsed.stream,
             summarised=bool(parsed.reasoning.summary or parsed.reasoning.generate_summary),
             offered=offered,

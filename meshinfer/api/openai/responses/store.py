@@ -12,15 +12,15 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
+from meshinfer.api.dialect import RequestFacts
 from meshinfer.api.errors import BadParameter, error_fields
 from meshinfer.api.http.large_json import to_json_in_steps
 from meshinfer.api.http.sse import to_json
-from meshinfer.base.errors import NotFound, PeerLost
+from meshinfer.base.errors import NoRoom, NotFound, PeerLost
 from meshinfer.base.ids import SessionId
 from meshinfer.base.units import MIB
 from meshinfer.jobs.journal import Value, value_of
@@ -58,37 +58,19 @@ def result_values(response: Mapping[str, Any], history: Sequence[Value] | None) 
     return values if history is None else values | {"items": (*history, *values_of(response["output"]))}
 
 
-@dataclass(frozen=True, slots=True)
-class Remembered:
-    """A stored response with its conversation."""
-
-    response: Mapping[str, Any]
-    """The response object that was sent to the client."""
-    items: tuple[Mapping[str, Any], ...]
-    """The conversation up to and including this response, without the instructions."""
-    size_bytes: int
-    """Size of `items`, without their images."""
-    image_bytes: Mapping[str, int] = field(default_factory=dict[str, int])
-    """Size of the conversation's images, by the id of a request that has them."""
-    client_key_id: str = ""
-    history: tuple[Value, ...] = ()
-    """The items before the response's output, encoded in advance because that takes too long for the event loop."""
-    model_id: str = ""
-    is_copied: bool = True
-    """Whether other nodes may hold the response."""
-
-
 class StoredResponses:
     """The stored responses among the detached requests. Only threads may call the methods that read one."""
 
     def __init__(self, requests: DetachedRequests | None = None, image_limit_bytes: int = IMAGE_MEMORY_BYTES) -> None:
         self.requests, self.image_limit_bytes = requests or DetachedRequests(), image_limit_bytes
 
-    def keep(self, remembered: Remembered) -> None:
-        request_id = SessionId(remembered.response["id"].removeprefix("resp_"))
-        header = RequestHeader(request_id, RESPONSES, remembered.client_key_id, remembered.model_id, LIFE_SECONDS)
-        values = result_values(remembered.response, remembered.history)
-        self.requests.keep(header, values, is_copied=remembered.is_copied)
+    def refusal(self, facts: RequestFacts, size_bytes: int) -> NoRoom | None:
+        """Why this laptop cannot store a response of about this size, if it cannot."""
+        return self.requests.store.refusal(_header_of(facts), size_bytes, is_copied=facts.allows_copies)
+
+    def keep(self, facts: RequestFacts, response: Mapping[str, Any], history: Sequence[Value]) -> None:
+        """Store a response that has ended. `history` is encoded in advance, which takes too long for the event loop."""
+        self.requests.keep(_header_of(facts), result_values(response, history), is_copied=facts.allows_copies)
 
     async def fetch_referred(self, body: Mapping[str, Any], client_key_id: str) -> None:
         """Get the responses to which a request body refers from the nodes that hold them."""
@@ -124,8 +106,8 @@ class StoredResponses:
             raise
         await self.requests.delete(copy)
 
-    def previous(self, response_id: str, client_key_id: str = "") -> Remembered:
-        """The response that a request continues.
+    def previous(self, response_id: str, client_key_id: str = "") -> list[Any]:
+        """The conversation up to and including the response that a request continues.
 
         Raises:
             UnknownPrevious: it is not stored. BadParameter: it has not ended.
@@ -138,8 +120,7 @@ class StoredResponses:
         if copy is None or "items" not in values:
             what = f"the mesh does not remember the response {response_id[:64]!r}"
             raise UnknownPrevious("previous_response_id", what, do=_DO)
-        response, *items = self._json_of(*values["response"], *values["items"])
-        return Remembered(response, tuple(items), copy.size_bytes, client_key_id=copy.header.client_key_id)
+        return self._json_of(*values["items"])
 
     def referred(
         self, item: Mapping[str, Any], path: str, client_key_id: str = "", outputs: dict[str, Any] | None = None
@@ -208,6 +189,10 @@ class StoredResponses:
             return copy
         expected = "a recent response, created without `store: false`"
         raise NotFound(f"the mesh does not remember the response {response_id[:64]!r}", expected=expected)
+
+
+def _header_of(facts: RequestFacts) -> RequestHeader:
+    return RequestHeader(SessionId(facts.request_id), RESPONSES, facts.client_key_id, facts.model_id, LIFE_SECONDS)
 
 
 def _stored_bytes(copy: RequestCopy, *names: str) -> int:
