@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import cProfile
+import random
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -15,6 +16,8 @@ import psutil
 import pytest
 from jinja2.visitor import NodeTransformer
 
+from meshinfer.api.openai.responses.store import items_in, values_of
+from meshinfer.jobs.journal import Journal, PartPool
 from meshinfer.models.sources.other_stores import find_model, found_models
 from meshinfer.system.hardware.cpu import descendants
 from meshinfer.system.processes import WorkerProcess
@@ -59,6 +62,19 @@ def test_a_template_takes_linear_work_for_the_same_prompt(name: str, monkeypatch
             message["thinking"] = "I need this file."
     for length in range(1, len(messages) + 1):
         assert render(messages[:length]) == original(messages[:length])
+
+
+@pytest.mark.parametrize(("turns", "size"), [(120, 300), (60, 5000)])
+def test_a_chain_of_responses_takes_room_in_proportion_to_its_turns(turns: int, size: int) -> None:
+    pool, items, rooms = PartPool(), list[dict[str, str]](), list[int]()
+    for turn in range(2 * turns):
+        items += ({"role": role, "content": random.Random(turn).randbytes(size // 4).hex()} for role in "ab")
+        items[-2]["content"] *= 1 + 70_000 * (turn == 3) // len(items[-2]["content"])  # a document
+        (journal := Journal(pool)).put("items", values_of(items), is_kept=True)
+        pool.size_bytes += 90 * len(journal.parts)  # the disk lists each part's key and name
+        rooms.append(pool.size_bytes)
+    assert items_in(b"".join(part.data for part in value) for value in journal.values["items"]) == items
+    assert rooms[-1] < 2.2 * rooms[turns - 1]
 
 
 def test_a_cache_lookup_does_not_read_earlier_documents() -> None:

@@ -28,7 +28,7 @@ from meshinfer.api.in_flight import InFlight
 from meshinfer.api.openai.chat import adapt_chat
 from meshinfer.api.openai.responses.output import BackgroundDialect
 from meshinfer.api.openai.responses.request import ResponsesApi
-from meshinfer.api.openai.responses.store import RESPONSES, result_values
+from meshinfer.api.openai.responses.store import RESPONSES, items_in, result_values
 from meshinfer.api.parameters.model_defaults import given_parameters
 from meshinfer.api.parameters.priority import priority_of
 from meshinfer.api.parameters.request_fields import tenant_of
@@ -98,7 +98,7 @@ class DetachedWorker:
         body = msgspec.json.decode(*writer.read("body"))
         if order.route != RESPONSES:
             return order, body, *adapt_chat(body, order.facts)
-        items = [*map(msgspec.json.decode, writer.read("input"))]
+        items = items_in(writer.read("input"))
         request, dialect = self._responses.adapt_again(body, items, order.facts)
         assert isinstance(dialect, BackgroundDialect)
         dialect.history = values.get("history")

@@ -5,6 +5,9 @@ Each is a detached request (`jobs`), so it is on the disks of two laptops, and a
     head       the response object of a background response at its start
     response   the final response object
     items      the conversation up to and including the response, without the instructions
+
+A conversation is stored as JSON lines. Its parts are cut so that the next turn has most of them again (`values_of`), and
+a node stores equal parts once. So no response depends on another, and any of them can be deleted.
 """
 
 from __future__ import annotations
@@ -23,10 +26,10 @@ from meshinfer.api.http.sse import to_json
 from meshinfer.base.errors import NoRoom, NotFound, PeerLost
 from meshinfer.base.ids import SessionId
 from meshinfer.base.units import MIB
-from meshinfer.jobs.journal import Value, value_of
+from meshinfer.jobs.journal import Value, ValuePart, value_of
 from meshinfer.jobs.requests import DetachedRequests
 from meshinfer.jobs.store import RequestCopy
-from meshinfer.wire.detached import RequestHeader
+from meshinfer.wire.detached import PART_BYTES, RequestHeader
 
 RESPONSES = "/v1/responses"
 LIFE_SECONDS = 30 * 24 * 3600.0
@@ -35,6 +38,9 @@ IMAGE_MEMORY_BYTES = 128 * MIB
 """Size limit for the images of one stored conversation: about 25 photos as base64."""
 _MOST_FETCHED = 1024
 """Maximum number of responses that one request's references fetch from other nodes."""
+_GROWING_PARTS = PART_BYTES, PART_BYTES // 8, PART_BYTES // 64
+"""The sizes into which a conversation's end is cut, the largest first. A byte is stored at most once for each size."""
+_DECODER = msgspec.json.Decoder()
 
 _RESPONSE_ID = re.compile(r"resp_([0-9a-f]{32})")
 _ITEM_ID = re.compile(r"[a-z]+_([0-9a-f]{32})[0-9]{2,}")
@@ -48,14 +54,37 @@ class UnknownPrevious(BadParameter):
 
 
 def values_of(items: Iterable[Mapping[str, Any]]) -> tuple[Value, ...]:
-    """Encode each item separately, so that the turns of a conversation share them. Call this in a thread."""
-    return tuple(value_of(to_json_in_steps(item)) for item in items)
+    """Encode a conversation, so that its turns share all but a few small parts. Call this in a thread.
+
+    Small items are joined, because every turn lists all its parts, at 100 bytes each. A large item has its own value,
+    which other conversations share too.
+    """
+    values, run = list[Value](), bytearray()
+    for line in map(to_json_in_steps, items):
+        if len(line) < PART_BYTES:
+            run += line + b"\n"
+        else:
+            values += filter(None, (value_of(run), value_of(line)))
+            run.clear()
+    parts, start = list[ValuePart](), 0
+    for size in _GROWING_PARTS:
+        while len(run) - start >= size:
+            parts.append(ValuePart.of(bytes(run[start : start + size])))
+            start += size
+    return tuple(filter(None, (*values, (*parts, *value_of(run[start:])))))
+
+
+def items_in(values: Iterable[bytes]) -> list[Any]:
+    return [item for data in values for item in _DECODER.decode_lines(data)]
 
 
 def result_values(response: Mapping[str, Any], history: Sequence[Value] | None) -> dict[str, tuple[Value, ...]]:
     """The values of a response that has ended. Without the `history` before it, it cannot be continued."""
     values = {"response": (value_of(to_json(response)),)}
-    return values if history is None else values | {"items": (*history, *values_of(response["output"]))}
+    if history is None:
+        return values
+    output = value_of(b"\n".join(map(to_json_in_steps, response["output"])))
+    return values | {"items": (*history, output) if output else tuple(history)}
 
 
 class StoredResponses:
@@ -151,11 +180,11 @@ class StoredResponses:
         """The conversation that a response answers. Each item has a type and an id of its own, as OpenAI lists them."""
         values, seen = copy.journal.values, set[str]()
         if "items" in values and not copy.journal.abort:
-            stored = values["items"][: len(values["items"]) - len(self.response_in(copy)["output"])]
+            items = self._json_of(*values["items"])
+            del items[len(items) - len(self.response_in(copy)["output"]) :]
         else:
-            stored = values.get("input", ())
-        for index, value in enumerate(stored):
-            (item,) = self._json_of(value)
+            items = self._json_of(*values.get("input", ()))
+        for index, item in enumerate(items):
             if not isinstance(item.get("id"), str) or item["id"] in seen:
                 item["id"] = f"item_{copy.request_id}_{index}"
             seen.add(item["id"])
@@ -178,7 +207,7 @@ class StoredResponses:
         return {**head, "status": "in_progress" if copy.events > 2 else "queued"}  # the first two events say `queued`
 
     def _json_of(self, *values: Value) -> list[Any]:
-        return [msgspec.json.decode(each) for each in self.requests.bytes_of(values)]
+        return items_in(self.requests.bytes_of(values))
 
     def _held(self, request_id: str, client_key_id: str) -> RequestCopy | None:
         copy = self.requests.held(request_id, client_key_id)
