@@ -62,11 +62,11 @@ from meshinfer.extras.batches.api.routes import BatchesApi
 from meshinfer.extras.batches.api.worker import BatchWorker
 from meshinfer.extras.documents.api.reader import DocumentReader
 from meshinfer.extras.documents.api.routes import DocumentsApi
-from meshinfer.node.records.usage import Tally
 from meshinfer.system.network import sockets
 from meshinfer.text.library import TextLibrary
 from meshinfer.transport.addresses import WILDCARDS
 from meshinfer.transport.mesh_key import MeshKey, key_of
+from meshinfer.wire.record_facts import Tally
 
 _log = logging.getLogger("meshinfer.http")
 
@@ -170,7 +170,9 @@ def make_app(
     backend.batch_needs.find = worker.batches_with
     guarded = Paths(_Counted(inner, routes, metrics))
     new_id = partial(secrets.token_hex, 16)
-    return Guard(guarded, settings, new_id, backend.registry, signers, tokens, backend.detached.owners)
+    return Guard(
+        guarded, settings, new_id, backend.registry, signers, tokens, backend.detached.owners, backend.usage.note_call
+    )
 
 
 def _count(backend: Backend, metrics: Metrics, key_id: str, model_id: str, spent: Tally) -> None:

@@ -12,7 +12,7 @@ from meshinfer.api.parameters.priority import MOST_INTERACTIVE
 from meshinfer.api.security.client_keys import require_share
 from meshinfer.base.errors import QueueFull
 from meshinfer.base.ids import handle_of
-from meshinfer.node.records.usage import Tally
+from meshinfer.wire.record_facts import Tally
 from meshinfer.wire.records import priority_class
 
 _QUEUE_PER_KEPT_SESSION = 32

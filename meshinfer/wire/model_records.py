@@ -33,10 +33,11 @@ import msgspec
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.wire_ids import OptionalModelId, WireNodeId
+from meshinfer.wire.record_facts import RecordFacts
 
 RECORDS = "model-records"
 LATEST_USAGE = "latest-usage"
-"""The call for a node's usage records as they would be written now. The reply is a `RecordsReply`."""
+"""The call that has a node write its latest counts into its records. The reply is the digest of all its records."""
 OWN, PRIVATE, PULLED, UNLISTED, DELETION = "own", "private", "pulled", "unlisted", "deletion"
 OWN_KINDS = (OWN, PRIVATE)
 BY_OTHER = "by another laptop"
@@ -125,6 +126,8 @@ class ModelRecord:
     """When the record was written, in Unix time. It is raised if necessary to exceed that of the record it replaces."""
     settings: ModelSettings = field(default_factory=ModelSettings)
     label: Annotated[str, sized(0, MAX_LABEL_CHARACTERS)] = ""
+    facts: RecordFacts | None = field(default=None, hash=False)
+    """The content of a record that is about no model."""
 
     @property
     def identity(self) -> tuple[str, str]:

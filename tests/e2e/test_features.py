@@ -612,8 +612,8 @@ def test_a_report_and_anothers_log_have_no_secret_name_or_address(mesh: LocalMes
     report = file.read_text(encoding="utf-8")
     for part in ("laptop 1 → laptop 2", "## Log of laptop 2", "laptop 1 joined", "GENERATED TOKENS/S", "versions"):
         assert part in report
-    laptops = (each.settings.parameters for each in read_records(Path(home)) if each.kind == LAPTOP)
-    assert [each["version"] for each in laptops] == [build_version()] * len(LAYERS), "known also while they are away"
+    laptops = (each.facts for each in read_records(Path(home)) if each.kind == LAPTOP)
+    assert [each.version for each in laptops] == [build_version()] * len(LAYERS), "known also while they are away"
     nodes = get(mesh.url("alpha"), "/topology")["nodes"]
     hosts = [address.rpartition(":")[0].strip("[]") for node in nodes.values() for address in node["addresses"]]
     code = HTTP.post(f"{mesh.url('alpha')}/invitation").json()["join_code"]

@@ -35,7 +35,11 @@ def _text(response: httpx.Response) -> str:
 
 
 def test_keys_keep_their_expiry_and_usage(api: httpx.Client) -> None:
-    assert api.get("/usage", headers=AS_CLIENT).json() == EXPECTED["usage"]
+    listed = next(each for each in api.get("/keys").json()["keys"] if each["name"] == EXPECTED["usage"]["name"])
+    own = api.get("/usage", headers=AS_CLIENT).json()
+    assert own.pop("months") == {"earlier": EXPECTED["usage"]["models"]["ollama/clerk"]}
+    assert own == EXPECTED["usage"] | {"last_used": own["last_used"]}, "this call is a use"
+    assert (listed["requests"], listed["is_fully_counted"]) == (own["requests"], False)
     refused = api.get("/usage", headers={"authorization": f"Bearer {EXPECTED['expired_key']}"})
     assert "has expired" in refused.text
 
@@ -45,6 +49,14 @@ def test_responses_keep_their_owners(api: httpx.Client) -> None:
     assert _text(api.get(f"/v1/responses/{own['id']}")) == own["text"]
     assert _text(api.get(f"/v1/responses/{clients['id']}", headers=AS_CLIENT)) == clients["text"]
     assert api.get(f"/v1/responses/{own['id']}", headers=AS_CLIENT).status_code == 404
+
+
+def test_a_stored_conversation_goes_on(api: httpx.Client) -> None:
+    earlier = api.get(f"/v1/responses/{EXPECTED['own_response']['id']}").json()
+    body = {"model": earlier["model"], "input": "Go on.", "previous_response_id": earlier["id"], "max_output_tokens": 1}
+    following = api.post("/v1/responses", json=body).raise_for_status().json()
+    items = api.get(f"/v1/responses/{following['id']}/input_items").json()["data"]
+    assert [each["content"][0]["text"] for each in items[:2]] == ["Go on.", EXPECTED["own_response"]["text"]]
 
 
 def test_a_key_lists_its_encrypted_batch(api: httpx.Client) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from dataclasses import asdict, replace
 from typing import Annotated, Any, NotRequired, TypedDict
 
+import msgspec
 import trio
 from pydantic import BaseModel, ConfigDict, Field
 from starlette.requests import Request
@@ -23,9 +25,9 @@ from meshinfer.api.parameters.request_fields import Strict, without_nulls
 from meshinfer.api.security.client_keys import (
     RESERVED_NAMES,
     ClientKey,
-    KeyExpiry,
     caller_name,
     client_key_id,
+    expiry_of,
     key_by_id,
     new_key,
     valid_keys,
@@ -33,15 +35,19 @@ from meshinfer.api.security.client_keys import (
 from meshinfer.base.display import is_printable_line
 from meshinfer.base.errors import NotFound, Refused
 from meshinfer.base.units import format_list
-from meshinfer.node.records.usage import ByModel, Tally, summed
-from meshinfer.wire.model_records import MAX_LABEL_CHARACTERS, ModelRecord
+from meshinfer.wire.model_records import KEY_EXPIRY, MAX_LABEL_CHARACTERS, ModelRecord
+from meshinfer.wire.record_facts import CountedKey, KeyExpiry, KeyUsage, Tally
 
 _MAX_BODY_BYTES = 4096
 _Lifetime = Annotated[float, Field(ge=0, le=100 * 366 * 86400)]
 
 
 class UsageEntry(TypedDict):
-    """What a caller has used on all laptops, in total and by model. `last_used` is a Unix time, or null for never."""
+    """What a caller has used on all laptops, in total, by model and by month.
+
+    `last_used` is the Unix time of a key's latest call to any route, or null if none is recorded. A month is in UTC, such
+    as `2027-01`, or `earlier`.
+    """
 
     name: str
     requests: int
@@ -50,12 +56,17 @@ class UsageEntry(TypedDict):
     generated_tokens: int
     last_used: int | None
     models: dict[str, Tally]
+    months: dict[str, Tally]
 
 
 class KeyEntry(UsageEntry):
-    """A client key without its secret. `created` and `expires` are Unix times. `expires` is null for never."""
+    """A client key without its secret. `created` and `expires` are Unix times. `expires` is null for never.
+
+    Without `is_fully_counted`, the key is from release 0.11.0 or earlier, and may have had uses that are not recorded.
+    """
 
     id: str
+    is_fully_counted: bool
     created: int
     expires: int | None
     is_expired: bool
@@ -139,28 +150,28 @@ class KeysApi(Endpoints):
         """The keys of clients with their usage, without their secrets."""
         del request
         usage, registry = await self._backend.usage.of_mesh(), self._backend.registry
-        keys, others = list[dict[str, Any]](), defaultdict[str, list[ByModel]](list)
+        keys, others = list[dict[str, Any]](), defaultdict[str, KeyUsage](KeyUsage)
         for record in valid_keys(registry.records):
-            key, expiry = ClientKey.of(record), KeyExpiry.of(registry, record.key)
-            facts = {"id": key.key_id, "created": key.at_ms // 1000, **_expiry_json(expiry)}
-            keys.append(_usage_json(key.name, usage.pop(key.key_id, {})) | facts)
-        for key_id, models in sorted(usage.items()):
-            others[caller_name(registry, key_id)].append(models)
-        return JSONResponse({"keys": keys, "others": [_usage_json(name, summed(it)) for name, it in others.items()]})
+            key, expiry = ClientKey.of(record), expiry_of(registry, record.key)
+            facts = {"id": key.key_id, "created": key.at_ms // 1000, "is_fully_counted": record.facts == CountedKey()}
+            keys.append(_usage_json(key.name, usage.pop(key.key_id, KeyUsage())) | facts | _expiry_json(expiry))
+        for key_id, used in sorted(usage.items()):
+            others[caller_name(registry, key_id)] += used
+        return JSONResponse({"keys": keys, "others": [_usage_json(*each) for each in others.items()]})
 
     @route("GET", "/usage", answer=OwnUsage)
     async def _own_usage(self, request: Request) -> Response:
         """The caller's own requests and tokens on all laptops, and when its key expires."""
         key_id, registry = client_key_id(request), self._backend.registry
-        models, key = (await self._backend.usage.of_mesh()).get(key_id, {}), key_by_id(registry, key_id)
-        expires = KeyExpiry.of(registry, key.key).at if key else None
-        return JSONResponse(_usage_json(caller_name(registry, key_id), models) | {"expires": expires})
+        usage, key = (await self._backend.usage.of_mesh()).get(key_id, KeyUsage()), key_by_id(registry, key_id)
+        expires = expiry_of(registry, key.key).at if key else None
+        return JSONResponse(_usage_json(caller_name(registry, key_id), usage) | {"expires": expires})
 
     @route("POST", "/keys", body=_AddBody, answer=NewKey, status=201)
     async def _add(self, request: Request) -> Response:
         """Create a client key that allows generating, embedding and listing models on every node."""
         body = validated(_AddBody, without_nulls(await read_json_object(request, _MAX_BODY_BYTES)))
-        name, expiry = body.name.strip(), KeyExpiry().after(body.expires_in)
+        name, expiry = body.name.strip(), KeyExpiry().after(body.expires_in, time.time())
         if not (name.strip("./") and len(name) <= MAX_LABEL_CHARACTERS and "/" not in name and is_printable_line(name)):
             rule = f"needs 1 to {MAX_LABEL_CHARACTERS} printable characters, with no slash and not only dots"
             raise BadParameter("name", f"a key's name {rule}", do="choose another, such as `phone`")
@@ -171,7 +182,7 @@ class KeysApi(Endpoints):
             if self._named(name):
                 raise Refused(f"there is a key named {name!r} already", do="choose another name, or remove that key")
             # The expiry is written first, so that a crash leaves no key without it.
-            await self._backend.registry.put([record] if expiry.at is None else [expiry.record(record.key), record])
+            await self._backend.registry.put([record] if expiry.at is None else [_expiring(record, expiry), record])
         cards = sorted(self._backend.topology().nodes, key=lambda card: card.node_id != self._backend.node_id)
         urls = [card.api_url for card in cards if card.api_url]
         answer: NewKey = {"name": name, "key": key, "expires": expiry.at, "urls": urls}
@@ -187,9 +198,10 @@ class KeysApi(Endpoints):
         """Set when a key expires, also after it has expired. Its secret and its data stay."""
         body = validated(_RenewBody, await read_json_object(request, _MAX_BODY_BYTES))
         found, registry = self._required(request.path_params["name"]), self._backend.registry
-        last = KeyExpiry.of(registry, found[0].key)
-        expiry = last.after(body.expires_in if "expires_in" in body.model_fields_set else last.lifetime_seconds)
-        await registry.put([expiry.record(each.key) for each in found])
+        last = expiry_of(registry, found[0].key)
+        seconds = body.expires_in if "expires_in" in body.model_fields_set else last.lifetime_seconds
+        expiry = last.after(seconds, time.time())
+        await registry.put([_expiring(each, expiry) for each in found])
         return JSONResponse({"name": found[0].label, **_expiry_json(expiry), "unreached": self._unreached()})
 
     @route("DELETE", "/keys/{name}", answer=RemovedKey, query=_RemoveQuery)
@@ -224,10 +236,14 @@ class KeysApi(Endpoints):
         return [each for each in keys if each.label.casefold() == name.strip().casefold()]
 
 
-def _usage_json(name: str, models: ByModel) -> dict[str, Any]:
-    by_model = {model_id: asdict(tally) for model_id, tally in models.items()}
-    return {"name": name, **asdict(sum(models.values(), Tally())), "models": by_model}
+def _expiring(key: ModelRecord, expiry: KeyExpiry) -> ModelRecord:
+    return ModelRecord(KEY_EXPIRY, key.key, facts=expiry)
+
+
+def _usage_json(name: str, usage: KeyUsage) -> dict[str, Any]:
+    parts = {"models": usage.by_model, "months": usage.by_month}
+    return {"name": name, **asdict(usage.total), **msgspec.to_builtins(parts)}
 
 
 def _expiry_json(expiry: KeyExpiry) -> dict[str, Any]:
-    return {"expires": expiry.at, "is_expired": expiry.has_passed}
+    return {"expires": expiry.at, "is_expired": expiry.has_passed(time.time())}

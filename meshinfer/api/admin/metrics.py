@@ -19,7 +19,7 @@ from prometheus_client.registry import Collector
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.backend import Backend
 from meshinfer.node.instances import InstanceState
-from meshinfer.node.records.usage import Tally
+from meshinfer.wire.record_facts import Tally
 from meshinfer.wire.requests import Generated
 
 # Histogram buckets for the time to first token, in steps of about 2 to 2.5 times. They range from a small loaded model

@@ -15,7 +15,7 @@ from meshinfer.api.security.client_keys import client_key_id
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import NodeId, digest_hex
 from meshinfer.base.units import LEAST_TIMED_SECONDS
-from meshinfer.node.records.usage import Tally
+from meshinfer.wire.record_facts import Tally
 from meshinfer.wire.requests import Finished, Generated, GenerateEvent, Waiting
 
 KEPT_REQUESTS = 50

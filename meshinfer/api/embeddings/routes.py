@@ -33,9 +33,9 @@ from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, QueueFull
 from meshinfer.base.ids import ModelId
 from meshinfer.config import Settings
-from meshinfer.node.records.usage import Tally
 from meshinfer.sessions.service import EMBEDDINGS_PER_REQUEST
 from meshinfer.text.library import TextLibrary
+from meshinfer.wire.record_facts import Tally
 
 ADAPTERS: Mapping[str, Adapter] = {
     "/v1/embeddings": adapt_embeddings,

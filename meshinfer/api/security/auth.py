@@ -146,15 +146,18 @@ class Guard:
         signers: CookieSigners | None = None,
         tokens: FailoverTokens | None = None,
         owners: OwnerKeys | None = None,
+        on_call: Callable[[str], None] = lambda _key_id: None,
     ) -> None:
         """Wrap `app` with the access checks. `registry` holds the client keys' hashes, and `owners` learns the keys.
+
+        `on_call` gets the id of each client's key that is accepted, also by its cookie or token.
 
         Raises:
             BadInput: the API needs a key (see `require_key`), or an allowed origin or host is invalid.
         """
         require_key(settings)
         self._registry = registry or ModelRegistry()
-        self._app, self._owners = app, owners or OwnerKeys()
+        self._app, self._owners, self._on_call = app, owners or OwnerKeys(), on_call
         self._is_open = settings.api_open
         self._checks_host = settings.api_open or is_loopback(settings.api_host)
         self._has_api_key = bool(settings.api_key)
@@ -215,6 +218,8 @@ class Guard:
             return await Response(status_code=204, headers=preflight)(scope, receive, send_with_id)
         error = self.objection(request, scope["path"], peer)
         if error is None:
+            if caller.key_id and not caller.key_id.startswith(ANONYMOUS):
+                self._on_call(caller.key_id)
             return await self._app(scope, receive, send_with_id)
         if isinstance(error, Forbidden):
             self._log_once(str(error))

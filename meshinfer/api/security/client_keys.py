@@ -13,17 +13,16 @@ import hashlib
 import secrets
 import time
 from collections.abc import Iterable
-from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
-import msgspec
 from starlette.requests import Request
 
 from meshinfer.api.errors import NotAllowed
 from meshinfer.base.errors import Forbidden, QueueFull
 from meshinfer.jobs.ownership import ANONYMOUS
 from meshinfer.node.records.registry import ModelRegistry
-from meshinfer.wire.model_records import CLIENT_KEY, KEY_EXPIRY, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import CLIENT_KEY, KEY_EXPIRY, ModelRecord
+from meshinfer.wire.record_facts import CountedKey, KeyExpiry
 
 KEY_PREFIX = "mi-"
 """The prefix of every client key. It distinguishes them from the dummy keys that apps send to a keyless server."""
@@ -45,39 +44,17 @@ class ClientKey:
         return cls(record.key[:ID_DIGITS], record.label, record.at_ms)
 
 
-@dataclass(frozen=True, slots=True)
-class KeyExpiry:
-    """`at` is a Unix time, or None for never. `lifetime_seconds` is what a renewal grants by default."""
-
-    at: int | None = None
-    lifetime_seconds: float | None = None
-
-    @classmethod
-    def of(cls, registry: ModelRegistry, key_hash: str) -> KeyExpiry:
-        if (record := registry.find(KEY_EXPIRY, key_hash)) is None:
-            return cls()
-        with suppress(msgspec.ValidationError):
-            return msgspec.convert(record.settings.parameters, cls)
-        return cls(0)
-
-    @property
-    def has_passed(self) -> bool:
-        return self.at is not None and self.at <= time.time()
-
-    def after(self, seconds: float | None) -> KeyExpiry:
-        """The expiry in `seconds` from now. With 0 it has passed on every laptop's clock, and keeps the lifetime."""
-        if seconds is None:
-            return KeyExpiry()
-        return KeyExpiry(round(time.time() + seconds), seconds) if seconds else KeyExpiry(0, self.lifetime_seconds)
-
-    def record(self, key_hash: str) -> ModelRecord:
-        return ModelRecord(KEY_EXPIRY, key_hash, settings=ModelSettings(parameters=asdict(self)))
+def expiry_of(registry: ModelRegistry, key_hash: str) -> KeyExpiry:
+    """When a key expires. If its record is unreadable, it has expired."""
+    return registry.facts(KEY_EXPIRY, key_hash, KeyExpiry) or KeyExpiry(
+        0 if registry.find(KEY_EXPIRY, key_hash) else None
+    )
 
 
 def new_key(name: str) -> tuple[str, ModelRecord]:
     """Generate a client key, and return it with the registry record that authorises it."""
     key = KEY_PREFIX + secrets.token_hex(24)
-    return key, ModelRecord(CLIENT_KEY, hash_of(key), label=name)
+    return key, ModelRecord(CLIENT_KEY, hash_of(key), label=name, facts=CountedKey())
 
 
 def hash_of(key: str) -> str:
@@ -98,7 +75,7 @@ def refusal_of(registry: ModelRegistry, key: ModelRecord) -> NotAllowed | None:
     """Why a key that the mesh has issued is not accepted now, or None if it is."""
     if not key.label:
         return NotAllowed("this key was removed", do="ask the mesh's owner for a new one", reason="key_removed")
-    if KeyExpiry.of(registry, key.key).has_passed:
+    if expiry_of(registry, key.key).has_passed(time.time()):
         do = "ask the mesh's owner to renew it; its stored data is kept"
         return NotAllowed("this key has expired", do=do, reason="key_expired")
     return None

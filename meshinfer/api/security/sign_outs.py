@@ -11,15 +11,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-import msgspec
 import trio
 
 from meshinfer.base.ids import digest_hex
 from meshinfer.node.records.files import stamped
 from meshinfer.node.records.registry import ModelRegistry
-from meshinfer.wire.model_records import OWNERS_SIGN_OUTS, SIGN_OUTS, ModelRecord, ModelSettings
+from meshinfer.wire.model_records import OWNERS_SIGN_OUTS, SIGN_OUTS, ModelRecord
+from meshinfer.wire.record_facts import SignedOut
 
 MOST_SIGN_OUTS = 128
 """Sign-ins in one record. Each adds about 45 bytes."""
@@ -39,34 +39,18 @@ class SignIn:
     """16 hexadecimal digits that identify the sign-in, and admit nobody."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Revoked:
-    """The content of a record."""
-
-    sign_ins: dict[str, tuple[int, int]] = field(default_factory=dict[str, tuple[int, int]])
-    """When each sign-in began and ended, by its digest."""
-    up_to: int = -1
-    """Sign-ins that began up to this time are revoked too."""
-
-    @classmethod
-    def of(cls, record: ModelRecord | None) -> _Revoked:
-        try:
-            return msgspec.convert(record.settings.parameters if record else {}, cls)
-        except msgspec.ValidationError:
-            return cls()
-
-    def adding(self, sign_in: SignIn, now: int) -> _Revoked:
-        kept = {digest: times for digest, times in self.sign_ins.items() if now < times[1] + KEPT_SECONDS}
-        kept[sign_in.digest] = sign_in.began, now
-        if len(kept) <= MOST_SIGN_OUTS:
-            return _Revoked(kept, self.up_to)
-        began, _ = kept.pop(min(kept, key=kept.__getitem__))
-        return _Revoked(kept, max(self.up_to, began))
+def _adding(revoked: SignedOut, sign_in: SignIn, now: int) -> SignedOut:
+    kept = {digest: times for digest, times in revoked.sign_ins.items() if now < times[1] + KEPT_SECONDS}
+    kept[sign_in.digest] = sign_in.began, now
+    if len(kept) <= MOST_SIGN_OUTS:
+        return SignedOut(kept, revoked.up_to)
+    began, _ = kept.pop(min(kept, key=kept.__getitem__))
+    return SignedOut(kept, max(revoked.up_to, began))
 
 
 def is_signed_out(registry: ModelRegistry, sign_in: SignIn) -> bool:
-    records = (each for each in registry.records if (each.kind, each.label) == (SIGN_OUTS, _label(sign_in)))
-    return any(sign_in.digest in each.sign_ins or sign_in.began <= each.up_to for each in map(_Revoked.of, records))
+    revoked = (it.facts for it in registry.records if isinstance(it.facts, SignedOut) and it.label == _label(sign_in))
+    return any(sign_in.digest in each.sign_ins or sign_in.began <= each.up_to for each in revoked)
 
 
 class SignOuts:
@@ -82,9 +66,8 @@ class SignOuts:
         key = digest_hex(label.encode(), self._node_id.encode())
         with trio.CancelScope(shield=True):  # the browser may be closed at once
             async with self._writing:
-                revoked = _Revoked.of(self._registry.find(SIGN_OUTS, key)).adding(sign_in, int(self._now()))
-                settings = ModelSettings(parameters=msgspec.to_builtins(revoked))
-                record = ModelRecord(SIGN_OUTS, key, settings=settings, label=label)
+                revoked = self._registry.facts(SIGN_OUTS, key, SignedOut) or SignedOut()
+                record = ModelRecord(SIGN_OUTS, key, label=label, facts=_adding(revoked, sign_in, int(self._now())))
                 await self._registry.note(stamped([record], self._registry.records))
         await self._registry.agreed()
 

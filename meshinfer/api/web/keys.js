@@ -100,13 +100,14 @@ function Expiry({ expires, is_expired: isExpired }) {
   return expires !== null && html`<span class=${isExpired ? "tag bad" : "tag"}>${isExpired ? "expired" : `expires ${dateOf(expires)}`}</span>`;
 }
 
-/** Requests and tokens on all laptops, in total and by model. */
+/** Requests and tokens on all laptops, in total, by model and by month. */
 function Usage({ usage }) {
-  if (usage.last_used === null) return html`<p class="hint">Not used yet.</p>`;
+  if (usage.last_used === null) return html`<p class="hint">${usage.is_fully_counted === false ? "No use is recorded, but the key is older than the records." : "Not used yet."}</p>`;
   const figures = (one) => `${count(one.requests, "request")}, ${count(one.prompt_tokens, "token")} in, ${one.generated_tokens.toLocaleString("en")} out`;
   const when = ({ last_used: time }) => (nodeTime() - time < DAY ? ago(time, nodeTime()) : dateOf(time));
   return html`<p>Last used ${when(usage)} · ${figures(usage)}</p>
-    ${Object.entries(usage.models).map(([model, one]) => html`<p class="hint" key=${model}>${shortModel(model)}: ${figures(one)}, last ${when(one)}</p>`)}`;
+    ${Object.entries(usage.models).map(([model, one]) => html`<p class="hint" key=${model}>${shortModel(model)}: ${figures(one)}, last ${when(one)}</p>`)}
+    ${usage.requests > 0 && html`<details><summary>By month</summary>${Object.entries(usage.months).map(([month, one]) => html`<p key=${month}>${month}: ${figures(one)}</p>`)}</details>`}`;
 }
 
 function NewKey({ made: { name, key, link, qr, name_url: nameUrl } }) {

@@ -86,7 +86,11 @@ def _how_to_open() -> str:
 
 @app.command("list")
 def list_keys(
-    home: HomeOption = None, api: ApiOption = None, api_key: ApiKeyOption = "", as_json: JsonOption = False
+    home: HomeOption = None,
+    api: ApiOption = None,
+    api_key: ApiKeyOption = "",
+    as_json: JsonOption = False,
+    by_month: Annotated[bool, typer.Option("--by-month", help="Divide the usage by month, not by model.")] = False,
 ) -> None:
     """List the keys, with their requests and tokens on all laptops. With a client's key, only that one."""
     url = agent_url(api, home)
@@ -103,17 +107,17 @@ def list_keys(
             created = _time(each["created"])[:10] if "created" in each else ""
             expires = "expired" if each.get("is_expired") else _time(each["expires"]) if "expires" in each else ""
             table.add_row(printable(each["name"]), created, expires, *_usage(each))
-            for model_id, tally in each["models"].items():
-                table.add_row(printable(f"  {model_id}"), "", "", *_usage(tally))
+            for part, tally in each["months" if by_month else "models"].items():
+                table.add_row(printable(f"  {part}"), "", "", *_usage(tally))
         out.print(table, crop=False)
     if not answer["keys"]:
         err.print(with_home("There are no keys. `meshinfer keys add NAME` makes one.", home), soft_wrap=True)
 
 
 def _usage(tally: dict[str, Any]) -> tuple[str, ...]:
-    return _time(tally["last_used"]), *(
-        f"{tally[each]:,}" for each in ("requests", "prompt_tokens", "generated_tokens")
-    )
+    is_unknown = tally["last_used"] is None and not tally.get("is_fully_counted", True)
+    counts = (f"{tally[each]:,}" for each in ("requests", "prompt_tokens", "generated_tokens"))
+    return "unknown" if is_unknown else _time(tally["last_used"]), *counts
 
 
 def _time(moment: int | None) -> str:

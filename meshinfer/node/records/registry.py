@@ -97,6 +97,10 @@ class ModelRegistry:
     def find(self, kind: str, key: str) -> ModelRecord | None:
         return self._by_identity.get(ModelRecord(kind, key).identity)
 
+    def facts[Facts](self, kind: str, key: str, of_type: type[Facts]) -> Facts | None:
+        """A record's content. None if the record is missing, or has no content of this type."""
+        return record.facts if (record := self.find(kind, key)) and isinstance(record.facts, of_type) else None
+
     async def made_elsewhere(self, name: str) -> ModelRecord | None:
         """The record of the user-defined model `name` if another laptop created it, otherwise None."""
         del name
@@ -148,7 +152,8 @@ class ReplicatedRegistry(ModelRegistry):
         super().__init__(read_records(self._home))
         self._changing = trio.Lock()
         self._by_digest: dict[str, ModelRecord] = {}
-        self._digest = ""
+        self.digest = ""
+        """Of all replicated records."""
         self._announce()
         this_node.transport.serve(RECORDS, self._on_request)
 
@@ -159,7 +164,7 @@ class ReplicatedRegistry(ModelRegistry):
 
         async def fetch(node: NodeId, digest: str) -> None:
             with suppress(MeshinferError):
-                await self._fetch(node)
+                await self.fetch(node)
                 merged.add(digest)
 
         while True:
@@ -218,7 +223,7 @@ class ReplicatedRegistry(ModelRegistry):
         return {
             card.node_id: card.model_records
             for card in self._this_node.mesh.topology().nodes
-            if card.node_id != self._this_node.node_id and card.model_records != self._digest
+            if card.node_id != self._this_node.node_id and card.model_records != self.digest
         }
 
     async def _merge(
@@ -243,10 +248,11 @@ class ReplicatedRegistry(ModelRegistry):
     def _announce(self) -> None:
         self._by_digest = {each.digest: each for each in self.records if each.kind != PRIVATE}
         digests = "".join(sorted(self._by_digest))
-        self._digest = digest_hex(digests.encode(), length_bytes=8) if digests else ""
-        self._this_node.announce(model_records=self._digest)
+        self.digest = digest_hex(digests.encode(), length_bytes=8) if digests else ""
+        self._this_node.announce(model_records=self.digest)
 
-    async def _fetch(self, node: NodeId) -> None:
+    async def fetch(self, node: NodeId) -> None:
+        """Merge the records of `node`. Raises MeshinferError if it does not answer."""
         after, timeout_seconds = "", self._this_node.settings.call_timeout_seconds
         while True:
             request = encode(RecordsRequest(tuple(self._by_digest)[:MAX_KNOWN_RECORDS], after))

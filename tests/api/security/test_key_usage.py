@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import product
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
 from meshinfer.base.errors import BadInput, NoRoom
-from meshinfer.cli.commands.keys import _lifetime
+from meshinfer.base.ids import NodeId
+from meshinfer.cli.commands.keys import _lifetime, _usage
 from meshinfer.node.records.files import stamped
+from meshinfer.node.records.registry import ModelRegistry
+from meshinfer.node.records.usage import UsageCounts
+from meshinfer.wire.model_records import CLIENT_KEY, ModelRecord
+from meshinfer.wire.record_facts import Tally
 from tests.api.api_server import ASK, MODEL
 from tests.api.security.test_client_keys import OWNER, bearer, keyed
 from tests.api.security.test_open_api import GUEST, KEY, RECORD, STRANGER, member
@@ -29,18 +37,40 @@ async def test_each_key_has_the_sum_of_its_responses_and_sees_no_other(tmp_path:
         node.backend.script = Script(fail=NoRoom("no memory"))
         assert (await node.ask(node.bob, "POST", CHAT, ASK)).is_error
 
+        assert node.backend.registry.records == before, "no request writes or gossips"
+
         listed = (await node.ask(OWNER, "GET", "/keys")).json()
         (ann, bob), (owners,) = listed["keys"], listed["others"]
-        assert (ann["requests"], list(ann["models"]), bob["requests"], bob["last_used"]) == (2, [MODEL], 0, None)
+        assert (ann["requests"], list(ann["models"]), bob["requests"]) == (2, [MODEL], 0)
         assert ann["last_used"] >= ann["created"]
         found = owners["name"], owners["prompt_tokens"], owners["generated_tokens"]
         assert found == ("(owners)", usages[1]["prompt_tokens"], usages[1]["completion_tokens"])
         for key, entry in ((node.ann, ann), (node.bob, bob)):
-            assert (await node.ask(key, "GET", "/usage")).json().items() <= entry.items()
+            assert (await node.ask(key, "GET", "/usage")).json().items() <= (entry | {"last_used": ANY}).items()
         line = f'usage_tokens_total{{key="ann",kind="generated",model="{MODEL}"}} {ann["generated_tokens"]}.0'
         assert line in (await node.ask(OWNER, "GET", "/metrics")).text
         assert {each["key"] for each in (await node.first_event(node.bob))["changed"]["requests"].values()} == {"bob"}
-        assert node.backend.registry.records == before, "no request writes or gossips"
+
+
+async def test_any_call_is_a_use_and_an_old_key_without_one_is_unknown(tmp_path: Path) -> None:
+    async with keyed(tmp_path) as node:
+        await node.backend.registry.put([ModelRecord(CLIENT_KEY, "0" * 64, label="old")])
+        await node.ask(node.ann, "GET", "/v1/models")
+        rows = {each["name"]: _usage(each)[:2] for each in (await node.ask(OWNER, "GET", "/keys")).json()["keys"]}
+        assert (rows["bob"], rows["old"]) == (("never", "0"), ("unknown", "0"))
+        assert rows["ann"][0].startswith("20")
+
+
+async def test_usage_is_kept_by_month_and_old_months_as_a_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = UsageCounts(ModelRegistry(), NodeId("node"))
+    for year, month in product(range(2027, 2031), range(1, 13)):
+        monkeypatch.setattr(time, "time", datetime(year, month, 1, tzinfo=UTC).timestamp)
+        for model_id in "ab":
+            counts.count("phone", model_id, Tally(1, month))
+        usage = (await counts.of_mesh())["phone"]
+    assert [*usage.by_month][:2] == ["earlier", "2028-01"]
+    assert (usage.by_month["earlier"].requests, usage.by_month["2030-07"].prompt_tokens) == (24, 14)
+    assert (usage.total.requests, usage.by_model["a"].requests) == (96, 48)
 
 
 async def test_an_expired_key_is_refused_with_its_cookie_and_token_until_it_is_renewed(

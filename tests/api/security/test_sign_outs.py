@@ -67,10 +67,10 @@ async def test_many_sign_outs_stay_small_revive_nothing_and_expire() -> None:
     assert all(is_signed_out(registry, each) for each in ended)
     assert not any(is_signed_out(registry, each) for each in (SignIn("other", 0, "a"), SignIn("busy", 999, "a")))
     (record,) = registry.records
-    assert len(record.settings.parameters["sign_ins"]) == MOST_SIGN_OUTS
+    assert len(record.facts.sign_ins) == MOST_SIGN_OUTS
     clock[0] += KEPT_SECONDS
     await sign_outs.add(SignIn("busy", clock[0], "b"))
-    assert [*registry.records[0].settings.parameters["sign_ins"]] == ["b"]
+    assert [*registry.records[0].facts.sign_ins] == ["b"]
 
 
 async def test_sign_outs_at_two_nodes_both_last() -> None:
