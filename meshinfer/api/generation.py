@@ -41,6 +41,7 @@ from meshinfer.api.parameters.structured_output import OutputCheck, beginning_of
 from meshinfer.api.parameters.thinking_budget import within_budget
 from meshinfer.api.preparation import Preparation, PreparedSessions, RequestContext, prompt_param
 from meshinfer.api.prompting.prompts import LaidOutImages, Prompt
+from meshinfer.api.security.client_keys import until_removal
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, ProtocolError
 from meshinfer.base.ids import NodeId, handle_of, session_id_for
 from meshinfer.config import Settings
@@ -142,7 +143,8 @@ class Generation:
         deadline = self._settings.request_deadline_seconds
         try:
             with trio.fail_after(deadline + DEADLINE_GRACE_SECONDS if deadline else math.inf):
-                await self._run_sessions(report)
+                async with until_removal(self._backend.registry, self.client_key_id):
+                    await self._run_sessions(report)
                 if self.request.keep_alive_seconds is not None:
                     await self._backend.keep_loaded(self.request.model_id, self.request.keep_alive_seconds)
                 if self.request.unload:

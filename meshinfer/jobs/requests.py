@@ -493,6 +493,8 @@ class DetachedRequests:
                 await self.until_saved(copy.request_id)
             if copy.is_evicted:
                 raise PeerLost("this node has no memory for the response", do="ask another node")
+            if copy.is_dropped and copy.header.client_key_id in self._privacy().removed_keys:
+                raise NotFound("this key was removed, and its response was deleted", reason="key_removed")
             if copy.is_dropped:
                 raise NotFound("the response was deleted", reason="deleted")
             if copy.journal.abort:

@@ -28,7 +28,7 @@ from meshinfer.api.naming.model_lookup import model_to_run
 from meshinfer.api.naming.models import facts_in_time
 from meshinfer.api.obstacles import BatchObstacles
 from meshinfer.api.parameters.priority import priority_of
-from meshinfer.api.security.client_keys import client_key_id, needs_owner, require_share
+from meshinfer.api.security.client_keys import client_key_id, needs_owner, require_share, until_removal
 from meshinfer.api.spec.endpoints import JSON
 from meshinfer.base.errors import DeadlineExceeded, MeshinferError, NoRoom, QueueFull
 from meshinfer.base.ids import ModelId
@@ -145,7 +145,8 @@ class EmbeddingsApi:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(cancel_when_client_leaves, request.receive, nursery.cancel_scope)
                 with trio.move_on_after(seconds or math.inf) as limit:
-                    outcome = await job.run(client_key(request))
+                    async with until_removal(self._backend.registry, progress.client_key_id):
+                        outcome = await job.run(client_key(request))
                 if limit.cancelled_caught:
                     outcome = DeadlineExceeded(f"no complete response after {seconds:.0f} s", do="send fewer inputs")
                 nursery.cancel_scope.cancel()

@@ -4,7 +4,7 @@ The mesh's registry (`wire.model_records`) stores only the SHA-256 hash of each 
 hash needs no salt. `access` lists the routes that a client key may use.
 
 An expired key is refused like a removed one, with its cookies and tokens, but it keeps its data and can be renewed.
-Each node judges that by its own clock.
+Each node judges that by its own clock. Only a removal also stops the key's running requests.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ from __future__ import annotations
 import hashlib
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+import trio
 from starlette.requests import Request
 
 from meshinfer.api.errors import NotAllowed
@@ -71,14 +73,36 @@ def key_by_id(registry: ModelRegistry, key_id: str) -> ModelRecord | None:
     return next((it for it in registry.records if it.kind == CLIENT_KEY and it.key[:ID_DIGITS] == key_id), None)
 
 
+def key_removed() -> NotAllowed:
+    return NotAllowed("this key was removed", do="ask the mesh's owner for a new one", reason="key_removed")
+
+
 def refusal_of(registry: ModelRegistry, key: ModelRecord) -> NotAllowed | None:
     """Why a key that the mesh has issued is not accepted now, or None if it is."""
     if not key.label:
-        return NotAllowed("this key was removed", do="ask the mesh's owner for a new one", reason="key_removed")
+        return key_removed()
     if expiry_of(registry, key.key).has_passed(time.time()):
         do = "ask the mesh's owner to renew it; its stored data is kept"
         return NotAllowed("this key has expired", do=do, reason="key_expired")
     return None
+
+
+@asynccontextmanager
+async def until_removal(registry: ModelRegistry, key_id: str) -> AsyncGenerator[None]:
+    """Cancel the block if the key with this id is removed, and raise its refusal in an exception group."""
+    if (key := key_by_id(registry, key_id) if key_id else None) is None:
+        yield
+        return
+
+    async def watch() -> None:
+        while (registry.find(CLIENT_KEY, key.key) or key).label:
+            await registry.changes.wait()
+        raise key_removed()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        yield
+        nursery.cancel_scope.cancel()
 
 
 def hash_by_id(registry: ModelRegistry, key_id: str) -> str:

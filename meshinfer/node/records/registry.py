@@ -18,6 +18,7 @@ from pathlib import Path
 
 import trio
 
+from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId, digest_hex
 from meshinfer.base.units import format_bytes
@@ -59,6 +60,7 @@ class ModelRegistry:
 
     def __init__(self, records: Iterable[ModelRecord] = ()) -> None:
         self._by_identity = {each.identity: each for each in records}
+        self.changes = ChangeSignal()
         self.last_used: dict[ModelId, str] = {}
         """The name by which each model was last requested on this node. It is neither stored nor replicated."""
         self.found_namesakes: Mapping[ModelId, ModelId] = {}
@@ -138,6 +140,7 @@ class ModelRegistry:
     async def _merge(self, records: Iterable[ModelRecord], *, must_persist: bool = False) -> None:
         del must_persist
         self._by_identity |= self._newer(records)
+        self.changes.notify()
 
     def _newer(self, records: Iterable[ModelRecord]) -> dict[tuple[str, str], ModelRecord]:
         return {each.identity: each for each in records if each.replaces(self._by_identity.get(each.identity))}
@@ -243,6 +246,7 @@ class ReplicatedRegistry(ModelRegistry):
                         raise Refused(what, do="free some disk space, or use another laptop") from error
                     log.warning("%s", what)  # a full disk must not prevent a deletion
                 self._by_identity |= new
+                self.changes.notify()
                 self._announce()
 
     def _announce(self) -> None:

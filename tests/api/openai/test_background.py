@@ -334,14 +334,21 @@ async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp
 
 
 @pytest.mark.ci
-async def test_a_response_is_not_stored_after_the_removal_of_its_key(tmp_path: Path):
+@pytest.mark.parametrize("background", [False, True])
+async def test_removing_a_key_at_another_node_stops_its_response_and_stores_nothing(tmp_path: Path, background: bool):
     async with room(tmp_path) as nodes:
-        origin = nodes.servers[0]
+        origin, other = nodes.servers
         key = (await origin.http("POST", "/keys", json={"name": "guest"})).json()["key"]
-        origin.backend.script = Script("Paris.", pace=(pace := trio.Event()))
+        origin.backend.script = Script("Paris.", pace=trio.Event())
+
+        async def ask() -> None:
+            body = {**HELLO, "stream": True, "background": background}
+            reply = await origin.http("POST", RESPONSES, json=body, headers={"authorization": f"Bearer {key}"})
+            assert ("this key was removed" in reply.text, "key_removed" in reply.text) == (True, True)
+
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(create, origin, {"authorization": f"Bearer {key}"})
+            nursery.start_soon(ask)
             await nodes.cluster.until(lambda: bool(origin.backend.running))
-            await origin.http("DELETE", "/keys/guest")
-            pace.set()
+            await other.http("DELETE", "/keys/guest?delete_data=true")
+        await nodes.cluster.until(lambda: not (origin.backend.running or any(nodes.copies())))
         assert nodes.copies() == [0, 0]

@@ -7,12 +7,15 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import product
 from pathlib import Path
+from typing import Any
 from unittest.mock import ANY
 
 import pytest
+import trio
 
 from meshinfer.base.errors import BadInput, NoRoom
 from meshinfer.base.ids import NodeId
+from meshinfer.base.polling import wait_until
 from meshinfer.cli.commands.keys import _lifetime, _usage
 from meshinfer.node.records.files import stamped
 from meshinfer.node.records.registry import ModelRegistry
@@ -59,6 +62,22 @@ async def test_any_call_is_a_use_and_an_old_key_without_one_is_unknown(tmp_path:
         rows = {each["name"]: _usage(each)[:2] for each in (await node.ask(OWNER, "GET", "/keys")).json()["keys"]}
         assert (rows["bob"], rows["old"]) == (("never", "0"), ("unknown", "0"))
         assert rows["ann"][0].startswith("20")
+
+
+@pytest.mark.parametrize(("method", "body", "status"), [("PUT", {"expires_in": 0}, 200), ("DELETE", None, 401)])
+async def test_only_a_removal_stops_a_running_request(tmp_path: Path, method: str, body: Any, status: int) -> None:
+    async with keyed(tmp_path) as node, trio.open_nursery() as nursery:
+        node.backend.script = Script("Paris.", pace=(pace := trio.Event()))
+
+        async def ask(key: str, expected: int) -> None:
+            assert (await node.ask(key, "POST", CHAT, ASK)).status_code == expected
+
+        nursery.start_soon(ask, node.ann, status)
+        nursery.start_soon(ask, node.bob, 200)
+        await wait_until(lambda: len(node.backend.running) == 2, 0.01)
+        assert (await node.ask(OWNER, method, "/keys/ann", body)).is_success
+        await wait_until(lambda: len(node.backend.running) == 1 + (status == 200), 0.01)
+        pace.set()
 
 
 async def test_usage_is_kept_by_month_and_old_months_as_a_sum(monkeypatch: pytest.MonkeyPatch) -> None:
