@@ -15,6 +15,7 @@ from meshinfer.failover.replicas.awaiting import BlockWaits
 from meshinfer.failover.replicas.seat_blocks import SeatBlocks
 from meshinfer.failover.replicas.sync import CacheSync
 from meshinfer.jobs.database import BATCHES, RESPONSES
+from meshinfer.jobs.local_inputs import local_inputs
 from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.replication import ReplicatedRequests
 from meshinfer.jobs.storage import DurableStorage
@@ -53,6 +54,8 @@ _BETWEEN_STEPS_SECONDS = 1.0
 
 It spans several heartbeats. Raising it sends those packets for longer after a response.
 """
+_INPUTS_SECONDS = 600.0
+"""How often the home is searched for expired inputs of batches. Raising it keeps them longer after their expiry."""
 CACHES_SECONDS = 40.0
 """How long a leaving node waits for other nodes to fetch its KV cache blocks, from the start of the hand-over.
 
@@ -201,6 +204,14 @@ class Services(NamedTuple):
             for instance in handed_over:
                 draining.start_soon(hand_over_caches, instance)
 
+    async def _prune_inputs(self) -> None:
+        """Delete the home's copies of batches' inputs when they expire, or when their batches are deleted."""
+        node, deletions = self.this_node, self.batches.deletions()
+        while True:
+            await node.in_thread(partial(local_inputs, node.settings.home, self.batches.is_deleted))
+            with trio.move_on_after(_INPUTS_SECONDS):
+                await deletions.changed()
+
     async def run(self) -> None:
         """Run all services until cancelled. All runners have ended when this returns."""
         self.planner.node_waits.absences().stalling = partial(_stalling_nodes, self.this_node)
@@ -231,6 +242,7 @@ class Services(NamedTuple):
             nursery.start_soon(self.sessions.run, name="sessions")
             nursery.start_soon(self.detached.run, name="detached requests")
             nursery.start_soon(self.batches.run, name="batches")
+            nursery.start_soon(self._prune_inputs, name="batches' inputs")
             keepers = self.detached, self.batches, self.registry, self.placer.loads, self.cache
             restorers = [each.restore_from for each in keepers]
             nursery.start_soon(follow_mesh_ids, self.this_node, restorers, name="other meshes")

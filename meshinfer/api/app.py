@@ -134,7 +134,7 @@ def make_app(
         *InferenceApi(backend, settings, metrics, recent, library or TextLibrary(), budget, documents).routes(),
         *DocumentsApi(documents).routes(),
         *BatchesApi(backend, backend.batches).routes(),
-        *StoredApi(backend).routes(),
+        *StoredApi(backend, settings.home).routes(),
         *ModelsApi(backend, int(time.time())).routes(),
         *OllamaModelsApi(backend, settings, int(time.time())).routes(),
         *OwnModelsApi(backend, settings).routes(),

@@ -32,6 +32,7 @@ from meshinfer.cli.commands import (
     search,
     service,
     status,
+    stored,
     unload,
     up,
     version,
@@ -256,6 +257,7 @@ app.command(rich_help_panel="The mesh")(bench)
 app.command(rich_help_panel="The mesh")(report)
 app.command(rich_help_panel="The mesh")(load.load)
 app.add_typer(cache.app, name="cache", cls=_Cache, rich_help_panel="The mesh")
+app.add_typer(stored.app, name="stored", cls=_Group, rich_help_panel="The mesh")
 keys.app.command("ls", hidden=True)(keys.list_keys)
 keys.app.command("rm", hidden=True)(keys.remove)
 app.add_typer(keys.app, name="keys", cls=_Group, rich_help_panel="The mesh")

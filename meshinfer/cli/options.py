@@ -445,3 +445,12 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JS
 
 def home_or_default(home: Path | None) -> Path:
     return (home or default_home()).expanduser()
+
+
+def refuse_options_before_command(context: typer.Context) -> None:
+    """Reject a group's own options before a subcommand, or `cache --home OTHER clear` would clear the default home."""
+    for name in ("home", "api", "api_key", "as_json"):
+        source = context.get_parameter_source(name)
+        if source is not None and source.name == "COMMANDLINE":
+            option = "--" + name.removeprefix("as_").replace("_", "-")
+            raise typer.BadParameter(f"it belongs after `{context.invoked_subcommand}`", param_hint=option)

@@ -82,7 +82,7 @@ class SenderBudgets:
         room = self.owners_bytes * (3 if header.is_durable else 4) // 2
         if is_owners or growth <= 0 or self._others_bytes + growth <= room:
             return None
-        do = "delete some, or use another laptop"
+        do = "delete yours with `meshinfer stored rm responses`, or use another laptop"
         return NoRoom("this laptop has no room for more stored responses", do=do, reason="disk")
 
     def charge(self, copy: RequestCopy, *, is_on_disk: bool) -> Iterator[RequestCopy]:

@@ -80,6 +80,10 @@ class PartPool:
         self._users[part.digest] += 1
         return self.parts[part.digest]
 
+    def share_of(self, digests: Iterable[bytes]) -> int:
+        """The size of these parts, each divided among its users."""
+        return round(sum(self.parts[each].size_bytes / self._users[each] for each in digests))
+
     def release(self, digest: bytes) -> None:
         self._users[digest] -= 1
         if not self._users[digest]:
@@ -166,6 +170,11 @@ class Journal:
     @property
     def events(self) -> int:
         return len(self._events)
+
+    @property
+    def own_bytes(self) -> int:
+        """The size of the log, and its share of the parts. So the sum over a key's journals counts each part once."""
+        return len(self.data) + self._account.share_of(self.parts)
 
     def events_within(self, length: int) -> int:
         """The number of stream events in the log's first `length` bytes."""

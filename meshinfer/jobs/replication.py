@@ -16,7 +16,7 @@ from typing import get_args
 import trio
 
 from meshinfer.base.backoff import Backoff
-from meshinfer.base.change_signal import ChangeSignal
+from meshinfer.base.change_signal import ChangeSignal, Watch
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.base.polling import wait_until
@@ -361,12 +361,12 @@ class ReplicatedRequests(DetachedRequests):
         """Apply deletions and expiry, which need no key, to all sealed copies or to those with these handles."""
         privacy = None if handles else self._privacy()
 
-        def is_gone(state: SavedState) -> bool:
-            return bool(self._tombstones.covering(state.header) or (privacy and privacy.forbids(state.header)))
+        def is_gone(state: SavedState, is_hidden: bool) -> bool:
+            is_forbidden = privacy and not is_hidden and privacy.forbids(state.header)  # another mesh has other rules
+            return bool(is_forbidden or self._tombstones.covering(state.header))
 
-        if not all(
-            each.is_ended for each in self._storage.prune_sealed(is_gone, self._tombstones.erased_results, handles)
-        ):
+        deleted = self._storage.prune_sealed(is_gone, self._tombstones.erased_results, handles)
+        if not all(each.is_ended for each in deleted):
             self._unsealing.update_warning()
 
     async def _follow_keys(self) -> None:
@@ -484,21 +484,21 @@ class ReplicatedRequests(DetachedRequests):
 
     # --- lists ----------------------------------------------------------------------------------
 
-    async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+    async def _survey(self, request: SummariesRequest) -> tuple[list[RequestSummary], set[NodeId]]:
         self._unseal([request.request_id])
         request = replace(request, laptop_id=self.owners.laptop_id)
         own, mesh = self.held(request.request_id, request.client_key_id), self._this_node.mesh
         if own and self._ledger.is_undisputed(own):
-            return self._own_summaries(request)
+            return await super()._survey(request)
         with trio.move_on_after(REACH_SECONDS):
             while True:
                 if not request.request_id:
                     await self.unseal_all()
-                here = self._own_summaries(request)
+                here = [*self._own_summaries(request)]
                 others, silent = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
                 found = self._ledger.latest([*here, *others], self._privacy())
                 if found or (self._has_met_peers() and (not request.request_id or silent <= mesh.out_of_reach())):
-                    return found
+                    return found, silent | ({self._this_node.node_id} if self._storage.is_unreadable else set())
                 await trio.sleep(RETRY_SECONDS[0])
         raise PeerLost("a node that may have it does not answer", do="try again, or ask another node")
 
@@ -546,15 +546,20 @@ class ReplicatedRequests(DetachedRequests):
                 await trio.sleep(_RECHECK_SECONDS)
             await trio.sleep(0.2)  # batch the writes, in case a script deletes thousands of responses
 
+    def deletions(self) -> Watch:
+        return self._signals["deletions"].watch()
+
+    def _expire_now(self) -> None:
+        self._prune_sealed()
+        super()._expire_now()
+
     async def _expire(self) -> None:
         """Periodically free expired requests and files. Reads check the expiry themselves, so a delay is harmless."""
         while True:
-            self._prune_sealed()
+            self._expire_now()
             if not (len(self.store) or self._ledger.incoming or self._storage.sealed() or self._storage.hidden()):
                 await self._watches["copies"].changed()
             await trio.sleep(ARRIVAL_SECONDS)
-            self._ledger.expire(self._view())
-            self._act()
 
 
 def _one_copy_warning(refused: Sequence[RequestCopy]) -> str:

@@ -9,16 +9,27 @@ from __future__ import annotations
 import contextvars
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import batched, islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import BadInput, MeshinferError, NodeLeaving, NoRoom, NotFound, PeerLost
+from meshinfer.base.ids import NodeId
 from meshinfer.jobs.effects import CopyEffect, CopyView, LedgerEffect
 from meshinfer.jobs.journal import Diverged, Journal, RequestOutcome, Value, ValuePart
 from meshinfer.jobs.ledger import CopyLedger
@@ -61,6 +72,14 @@ class JournalWorker(Protocol):
     def is_same(self, one: bytes, other: bytes, /) -> bool:
         """Whether two versions of an event differ only in statistics and warnings."""
         ...
+
+
+class SentItem(NamedTuple):
+    """A file, a batch or a response, as its owner sees it in the list of all that is stored."""
+
+    header: RequestHeader
+    size_bytes: int
+    expires_at: float
 
 
 def cut_off() -> PeerLost:
@@ -395,16 +414,22 @@ class DetachedRequests:
         found = await self.summaries(SummariesRequest(client_key_id or None, is_brief=is_brief))
         return [each for each in found if self.rights(each.header, client_key_id) >= least]
 
-    async def sent_by(self, client_key_id: str) -> list[RequestHeader]:
-        """All that a caller has stored on the present laptops, including what is sealed there."""
-        found = [each.header for each in await self.listed(client_key_id, DataRights.OWN, is_brief=True)]
-        sealed = [each for each in await self.unseal_all() if self.rights(each, client_key_id) >= DataRights.OWN]
-        return list({each.handle: each for each in (*sealed, *found)}.values())
+    async def sent_by(self, client_key_id: str) -> tuple[list[SentItem], set[NodeId]]:
+        """All that a caller has stored on the present laptops, and the nodes that could not say what they have.
 
-    def hidden_of(self, client_key_id: str) -> list[RequestHeader]:
+        Of a copy that stays sealed, only the header is known. It counts with no size, and with the longest life.
+        """
+        summaries, silent = await self._survey(SummariesRequest(client_key_id or None, is_brief=True))
+        now = time.time()
+        found = [SentItem(each, 0, now + each.life_seconds) for each in await self.unseal_all()]
+        found += (SentItem(each.header, each.size_bytes, now + each.seconds_left) for each in summaries)
+        own = {each.header.handle: each for each in found if self.rights(each.header, client_key_id) >= DataRights.OWN}
+        return [*own.values()], silent
+
+    def hidden_of(self, client_key_id: str) -> list[SentItem]:
         """What a caller has on this disk under a mesh id that is not known to be this mesh's."""
-        headers = (each.header for each in self._storage.hidden())
-        return [each for each in headers if self.rights(each, client_key_id) >= DataRights.OWN]
+        own = (each for each in self._storage.hidden() if self.rights(each.header, client_key_id) >= DataRights.OWN)
+        return [SentItem(each.header, self._storage.sealed_bytes(each.header.handle), each.expires_at) for each in own]
 
     async def unseal_all(self) -> list[RequestHeader]:
         """Unseal the copies that this node can open, on all nodes. Returns the headers of the others."""
@@ -416,9 +441,15 @@ class DetachedRequests:
 
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
         """Summarise the requests on all nodes. Raises PeerLost if one asked for by id may be at an unreachable node."""
-        return self._own_summaries(request)
+        return (await self._survey(request))[0]
 
-    def _own_summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+    async def _survey(self, request: SummariesRequest) -> tuple[list[RequestSummary], set[NodeId]]:
+        """The result of `summaries`, and the nodes that did not contribute to it."""
+        return [*self._own_summaries(request)], set()
+
+    def _own_summaries(self, request: SummariesRequest) -> Iterator[RequestSummary]:
+        if not (request.request_id or request.after):  # what a list lacks must not stay on the disk
+            self._expire_now()
         ids = [request.request_id] if request.request_id else sorted(each.request_id for each in self.store)
         caller = request.client_key_id, request.laptop_id
         copies = [copy for each in ids if each > request.after and (copy := self.held(each, *caller))]
@@ -426,9 +457,13 @@ class DetachedRequests:
             copy.is_cancelled = True
             self.changed(copy)
             self._ask_origin(copy)
-        return [
+        return (
             self._summary(each, is_brief=request.is_brief) for each in copies if request.is_brief or each.journal.events
-        ]
+        )
+
+    def _expire_now(self) -> None:
+        self._ledger.expire(self._view())
+        self._act()
 
     def _summary(self, copy: RequestCopy, *, is_brief: bool) -> RequestSummary:
         if not copy.journal.is_ended and trio.current_time() > copy.heard_at + _SILENT_SECONDS:
@@ -437,7 +472,10 @@ class DetachedRequests:
         first, last = (b"", b"") if is_brief else (journal.event(0), journal.event(journal.events - 1))
         events = journal.events, first, last
         texts = waits_for[:1024], str(journal.abort or "")[:1024]
-        return RequestSummary(copy.header, copy.version, *events, copy.is_cancelled, *texts, journal.has_result)
+        stored = journal.own_bytes if is_brief else 0, max(0.0, copy.expires_at - time.time())
+        return RequestSummary(
+            copy.header, copy.version, *events, copy.is_cancelled, *texts, journal.has_result, *stored
+        )
 
     async def await_end(self, copy: RequestCopy, seconds: float) -> None:
         """Wait for this node's copy of a request that has ended at its origin."""

@@ -41,6 +41,8 @@ class VolatileStorage:
 
     is_synchronous = False
     """Whether a follower acknowledges only what is on its disk."""
+    is_unreadable = False
+    """Whether this node has a file of copies that it cannot open."""
     noun = "stored responses"
 
     def __init__(self, store: CopyTable | None = None, owners: OwnerKeys | None = None) -> None:
@@ -109,19 +111,23 @@ class VolatileStorage:
         del mesh_ids
         return []
 
-    def is_sealed(self, handle: str) -> bool:
+    def sealed_bytes(self, handle: str) -> int:
+        """The size of a sealed copy. Zero if there is none."""
         del handle
-        return False
+        return 0
+
+    def is_sealed(self, handle: str) -> bool:
+        return self.sealed_bytes(handle) > 0
 
     def prune_sealed(
         self,
-        is_gone: Callable[[SavedState], bool],
+        is_gone: Callable[[SavedState, bool], bool],
         erased: Callable[[str], set[int]],
         handles: Iterable[str] | None = None,
     ) -> list[SavedState]:
         """Delete the sealed copies that have expired or are gone, and the `erased` results of a handle.
 
-        With `handles`, no other copy is looked at. Returns the deleted ones.
+        `is_gone` learns whether the copy is `hidden`. With `handles`, no other copy is looked at. Returns the deleted ones.
         """
         del is_gone, erased, handles
         return []
@@ -145,7 +151,7 @@ class DurableStorage(VolatileStorage):
             self.disk = BatchTable(database, rows, mesh_ids, BATCH_BYTES)
             super().__init__(self.disk, owners)
             self.is_synchronous, self.noun = True, "files and batches"
-        self.failure = database.refusal
+        self.failure, self.is_unreadable = database.refusal, database.refusal is not None
         self._saving, self._unsaved, self._damages = trio.Lock(), ChangeSignal(), ChangeSignal()
         self._starts_damaged, self._has_missed_part = database.is_damaged, False
         self._is_deleted: Callable[[str], bool] | None = None
@@ -304,19 +310,22 @@ class DurableStorage(VolatileStorage):
         ids = (migrated.get(each.header.handle) or self.owners.unlocked(each.header) for each in self.sealed())
         return self.unseal(filter(None, ids))
 
-    def is_sealed(self, handle: str) -> bool:
-        return handle in self.disk.sealed
+    def sealed_bytes(self, handle: str) -> int:
+        if (sealed := self.disk.sealed.get(handle)) is None:
+            return 0
+        file = self.disk.disk_pool.file
+        return sum(map(len, sealed.segments)) + file.share_of(sealed.state.names & file.parts.keys())
 
     def prune_sealed(
         self,
-        is_gone: Callable[[SavedState], bool],
+        is_gone: Callable[[SavedState, bool], bool],
         erased: Callable[[str], set[int]],
         handles: Iterable[str] | None = None,
     ) -> list[SavedState]:
         deleted = list[SavedState]()
         for handle in tuple(self.disk.sealed if handles is None else handles):
             state = self.disk.sealed[handle].state
-            if time.time() >= state.expires_at or (is_gone(state) and not self.disk.is_foreign(state)):
+            if time.time() >= state.expires_at or is_gone(state, self.disk.is_foreign(state)):
                 self.disk.discard_sealed(handle)
                 self.note_change()
                 deleted.append(state)

@@ -236,6 +236,10 @@ class RequestSummary:
     """The error with which the request was aborted, or empty."""
     has_result: bool = False
     """Whether the request has ended without a failure."""
+    size_bytes: _Count = 0
+    """In a brief summary: the request's size, with its share of the data that it has in common with its sender's others."""
+    seconds_left: _Seconds = 0.0
+    """Time until it expires. It is relative, because the nodes' clocks differ."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,7 @@ from tests.engine.mlx.vision_models import write_model
 from tests.prefix_cache.store_kit import plain_share
 from tests.real_ollama import run_with_torch
 from tests.tools.small_model import small_model_store
+from tests.tools.stored_copies import has_rows, is_committed
 from tests.tools.text import THINKING_TEMPLATE, write_tiny_text
 
 pytestmark = [pytest.mark.ci, pytest.mark.every_commit]
@@ -386,6 +387,39 @@ def test_a_batch_asks_about_each_document_of_a_folder(mesh: LocalMesh, tmp_path:
     with (tmp_path / "papers.results.csv").open(encoding="utf-8-sig", newline="") as file:
         rows = [(row["name"], bool(row["response"])) for row in csv.DictReader(file)]
     assert (result.exit_code, rows) == (1, [("a.docx", True), ("b.pdf", False), ("c.pdf", True)]), result.output
+
+
+def test_one_command_shows_and_deletes_a_keys_data_and_its_removal_stops_its_stream(
+    mesh: LocalMesh, tmp_path: Path
+) -> None:
+    model, url = add(mesh, language_model(tmp_path / "storing")), mesh.url("beta")
+    split(mesh, model)
+    key = HTTP.post(f"{url}/keys", json={"name": "storer"}).json()["key"]
+    ask, as_key = {"model": model, "input": "Hello", "max_output_tokens": 2}, {"authorization": f"Bearer {key}"}
+    owners = post(mesh, "/v1/responses", **ask)["id"]
+    own = HTTP.post(f"{url}/v1/responses", json=ask, headers=as_key, timeout=PLACE_SECONDS).json()["id"][-32:]
+    homes = [mesh.directory / name for name in LAYERS]
+    wait_until(lambda: all(is_committed(home, own) for home in homes), SETTLE_SECONDS, "both disks have it")
+
+    def stored(*words: str) -> str:
+        options = ["--api", mesh.url("alpha"), "--api-key", key, "--home", str(tmp_path / "home")]
+        done = CliRunner().invoke(app, ["stored", *words, *options])
+        assert done.exit_code == 0, done.output
+        return " ".join(done.output.split())
+
+    assert " responses 1 " in stored()
+    assert "Deleted your 1 stored response." in stored("rm", "--all", "--yes")
+    wait_until(lambda: not any(has_rows(home, own) for home in homes), SETTLE_SECONDS, "no disk has it")
+    assert get(url, f"/v1/responses/{owners}")["id"] == owners
+
+    # Its 128 choices of 400 tokens would take minutes.
+    endless = {"model": model, "prompt": "1", "n": 128, "max_tokens": 400, "ignore_eos": True, "stream": True}
+    with HTTP.stream("POST", f"{url}/v1/completions", json=endless, headers=as_key, timeout=PLACE_SECONDS) as stream:
+        next(lines := stream.raise_for_status().iter_lines())
+        months = HTTP.get(f"{mesh.url('alpha')}/usage", headers=as_key).json()["months"]
+        HTTP.delete(f"{mesh.url('alpha')}/keys/storer").raise_for_status()
+        assert "key_removed" in "".join(lines)
+    assert [each["requests"] for each in months.values()] == [1]
 
 
 def test_a_real_model_decides_sensibly_and_computes_the_state_once(mesh: LocalMesh, tmp_path: Path) -> None:

@@ -433,13 +433,13 @@ async def test_a_sealed_copy_opens_only_with_its_id_and_is_deleted_without_it(tm
 
     gone, erased = handle_of("other"), {handle_of("batch"): {0}}
     with mock.patch("time.time", return_value=0):
-        other.storage.prune_sealed(lambda it: it.header.handle == gone, lambda handle: erased.get(handle, set()))
+        other.storage.prune_sealed(lambda it, _: it.header.handle == gone, lambda handle: erased.get(handle, set()))
     await other.save()
     assert [other.has_bytes_of(each) for each in ("file", "other", "output", "errors")] == [True, False, False, True]
     (other := StoredHome(tmp_path, laptop="other")).storage.unseal(["batch", "other"])
     assert await other.contents() == {"batch": content_of("errors")}
 
-    other.storage.prune_sealed(lambda _: False, lambda _: set())  # by the real clock, the file has expired
+    other.storage.prune_sealed(lambda *_: False, lambda _: set())  # by the real clock, the file has expired
     await other.save()
     assert not stored.has_bytes_of("file")
 

@@ -10,6 +10,7 @@ import { html, useEffect, useState } from "./html.js";
 import { Keys, NAME_RISK, OwnUsage } from "./keys.js";
 import { useLive } from "./live.js";
 import { typed } from "./sign_in.js";
+import { Stored } from "./stored.js";
 
 const USUAL_AGENT_CONTEXT = 32768;
 const CLIENT_KEY = /^(mi-|$)/; // Only a client's key may be sent to the mesh's name.
@@ -95,6 +96,6 @@ export function Connect({ id }) {
       ${address === nameUrl && html`<p>The mesh's name still works when a laptop is lost. ${NAME_RISK}</p>`}
       ${keyNeeded && !ownKey && html`<p>${isClient ? "Type the key with which you signed in." : "Add a key for the program below, or type this node's API key."} The node does not send keys to browsers.</p>`}
     </section>
-    ${updatedAt > 0 && html`<${isClient ? OwnUsage : Keys} />`}
+    ${updatedAt > 0 && html`<${isClient ? OwnUsage : Keys} /><${Stored} />`}
   </div>`;
 }

@@ -23,7 +23,16 @@ from meshinfer.cli.agent_client import NoAgent, delete, get, given, put
 from meshinfer.cli.agents.agent_lookup import agent_url, home_names, mesh_names, require_updated_agent
 from meshinfer.cli.agents.home_cache import cache_in_home, clear_in_home, is_between_meshes, own_node_name
 from meshinfer.cli.configuration.settings_file import VARIABLES, store
-from meshinfer.cli.options import ApiKeyOption, ApiOption, App, HomeOption, JsonOption, home_or_default, model_name
+from meshinfer.cli.options import (
+    ApiKeyOption,
+    ApiOption,
+    App,
+    HomeOption,
+    JsonOption,
+    home_or_default,
+    model_name,
+    refuse_options_before_command,
+)
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.transport.home_lock import agent_runs
@@ -66,12 +75,7 @@ def cache(
     confirm a guessed prompt.
     """
     if context.invoked_subcommand is not None:
-        # Reject options before the subcommand, or `cache --home OTHER clear` would clear the default home.
-        for name in ("home", "api", "api_key", "as_json"):
-            source = context.get_parameter_source(name)
-            if source is not None and source.name == "COMMANDLINE":
-                option = "--" + name.removeprefix("as_").replace("_", "-")
-                raise typer.BadParameter(f"it belongs after `{context.invoked_subcommand}`", param_hint=option)
+        refuse_options_before_command(context)
         return
     target = _target(api, api_key, home)
     answer = get(target.url, api_key, "/cache") if target.url else cache_in_home(home)
@@ -105,7 +109,7 @@ def clear(
 ) -> None:
     """Delete the prefix cache on all nodes. Nodes that are away delete theirs when they return.
 
-    Files, batches and stored responses stay. `meshinfer batch rm --all` deletes yours.
+    Files, batches and stored responses stay. `meshinfer stored` shows yours.
     """
     target = _target(api, api_key, home)
     model_id = model and _cached_model(target, model)

@@ -15,6 +15,7 @@ from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.options import ApiKeyOption, HomeOption, home_or_default
 from meshinfer.cli.output.mesh_texts import warn_of_models
 from meshinfer.cli.output.terminal import err
+from meshinfer.jobs.local_inputs import delete_inputs, local_inputs
 from meshinfer.transport.home_lock import agent_runs, api_of, one_agent
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that other commands start fast
@@ -58,7 +59,6 @@ def leave(
 
 def _confirm_wipe(place: Path, api_key: str) -> None:
     """Ask before a wipe, unless it would delete only the cache."""
-    from meshinfer.extras.batches.cli.jobs import stored_jobs
     from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
 
     losses, only_here = list[str](), None
@@ -67,8 +67,8 @@ def _confirm_wipe(place: Path, api_key: str) -> None:
             only_here = get(url, api_key, "/stored")["only_here"]["summary"]
     if any(CopyDatabase(place / each).path.exists() for each in DIRECTORIES):
         losses.append("this laptop's copies of everybody's files, batches and responses, also of other meshes")
-    if jobs := stored_jobs(place):
-        losses.append(f"what `meshinfer batch collect` needs for {format_list(job.name for job in jobs)}")
+    if names := format_list(each.name for each in local_inputs(place) if each.name):
+        losses.append(f"what `meshinfer batch collect` needs for {names}")
     if only_here:
         losses.append(f"the only present copy of {only_here}")
     if losses:
@@ -78,7 +78,6 @@ def _confirm_wipe(place: Path, api_key: str) -> None:
 
 def _wipe(place: Path) -> None:
     from meshinfer.cli.agents.home_cache import clear_in_home
-    from meshinfer.extras.batches.cli.jobs import forget_jobs
     from meshinfer.jobs.database import DIRECTORIES, CopyDatabase
     from meshinfer.node.logs.log_file import delete_log
     from meshinfer.topology.cache_rules import ALL_MODELS
@@ -88,7 +87,7 @@ def _wipe(place: Path) -> None:
     with one_agent(place):  # an agent that started meanwhile would write its copies again
         for each in DIRECTORIES:
             CopyDatabase(place / each).erase()
-        forget_jobs(place)
+        delete_inputs(place)
         delete_log(place)
         clear_in_home(place, ALL_MODELS, on_mesh=False)
     err.print(

@@ -53,7 +53,9 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
         page.keyboard.press("Enter")
         expect(page.get_by_text("Hello, phone.")).to_be_visible()
         page.get_by_role("link", name="Connect", exact=True).click()
-        expect(page.get_by_role("heading", level=2)).to_have_text(["Use it from your program", "Your usage"])
+        expect(page.get_by_role("heading", level=2)).to_have_text(
+            ["Use it from your program", "Your usage", "Your stored data"]
+        )
         expect(page.get_by_text(re.compile(r"Last used .* 1 request, \d+ tokens in"))).to_be_visible()
         httpx.put(f"{node.url}/keys/tablet", json={"expires_in": 0}, headers={"x-api-key": "secret"})
         expect(page.get_by_role("alert")).to_contain_text("This key has expired")

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import random
 import shutil
+import time
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -18,10 +20,11 @@ from trio.testing import MockClock
 from meshinfer.base.errors import NoRoom
 from meshinfer.jobs.database import BATCHES, DIRECTORIES
 from meshinfer.jobs.journal import ValuePart
+from meshinfer.jobs.local_inputs import KEPT_SECONDS, RECORD_NAME, inputs_directory
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
 from meshinfer.transport.owner_identity import OWNER_FILE
 from tests.sim.membership.test_removal import without_scrypt  # noqa: F401 - a fixture
-from tests.tools.product.laptops import MODELS, HouseholdLaptop, SimHousehold
+from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, SimHousehold
 from tests.tools.product.promises import found_in, response_text
 from tests.tools.stored_copies import has_rows, stored_text, unused_parts
 
@@ -269,6 +272,52 @@ async def test_a_rejoined_laptop_counts_what_it_hides_until_it_meets_a_member(au
         assert [await counts(), await counts(account=SECOND_ACCOUNT)] == [[0, 1], [0, 0]]
         await restart(household, stays, removed)
         assert await counts() == [1, 0]
+
+
+async def test_hidden_copies_are_deleted_only_when_they_are_named(autojump_clock: MockClock):
+    async with laptops(1) as household:
+        file_id = await upload(laptop := household.laptops[0])
+        await household.quit(laptop)
+        await household.join(laptop, OTHER_CODE)
+        assert (await laptop.call("GET", "/stored")).json["kinds"]["hidden"]["size_bytes"] > len(SENTENCE)
+        for query, status, is_kept in (("", 200, True), ("?kinds=hiden", 400, True), ("?kinds=hidden", 200, False)):
+            assert (await laptop.call("DELETE", f"/stored{query}")).status == status
+            assert has_rows(laptop.node.home, file_id[-32:]) == is_kept
+
+
+async def test_a_list_counts_a_chain_once_and_names_a_silent_laptop(autojump_clock: MockClock):
+    async with laptops(2) as household:
+        (laptop, other), previous = household.laptops, None
+        for _ in range(3):
+            body = ASK | {"previous_response_id": previous}
+            previous = (await laptop.call("POST", "/v1/responses", body)).json["id"]
+        key = (await laptop.call("POST", "/keys", {"name": "app"})).json["key"]
+        assert (await laptop.call("DELETE", "/stored?kinds=cache", key=key)).status == 403
+        household.stop(other.node)
+        found = (await laptop.call("GET", "/stored")).json
+        responses, store = found["kinds"]["responses"], laptop.node.services.detached.store
+        assert (responses["count"], found["away"]) == (3, [other.name])
+        assert responses["size_bytes"] == pytest.approx(store._disk.pool.size_bytes, abs=3)
+        assert responses["last_expiry"] == pytest.approx(max(each.expires_at for each in store), abs=5)
+        household.resume(other.node)
+
+
+async def test_the_agent_deletes_a_local_input_with_its_batch_or_when_it_expires(autojump_clock: MockClock):
+    async with laptops(2) as household:
+        laptop, other = household.laptops
+        (_, batch_id), directory = await submit(laptop, 1), inputs_directory(laptop.node.home)
+        for name, ids in (("deleted", [batch_id]), ("expired", []), ("waiting", [batch_id, "batch_other"])):
+            (directory / name).mkdir(parents=True)
+            (directory / name / RECORD_NAME).write_text(json.dumps({"batch_ids": ids}), encoding="utf-8")
+            os.utime(directory / name, (time.time(), time.time() - (KEPT_SECONDS - 300) * (name == "expired")))
+
+        await other.call("DELETE", f"/v1/batches/{batch_id}")
+        await trio.sleep(1)
+        assert sorted(each.name for each in directory.iterdir()) == ["expired", "waiting"]
+        await trio.sleep(610)
+        assert [each.name for each in directory.iterdir()] == ["waiting"]
+        await laptop.call("DELETE", "/stored?kinds=inputs")
+        assert not directory.exists()
 
 
 async def test_callers_of_an_unknown_account_have_only_their_ids(autojump_clock: MockClock):

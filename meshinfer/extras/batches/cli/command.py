@@ -13,10 +13,8 @@ from typing import Annotated, Any
 import typer
 
 from meshinfer.base.errors import BadInput
-from meshinfer.base.units import format_list
-from meshinfer.cli.agent_client import delete, get
 from meshinfer.cli.agents.agent_lookup import agent_url
-from meshinfer.cli.confirmation import YesOption, confirm
+from meshinfer.cli.confirmation import YesOption
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.options import (
     ApiKeyOption,
@@ -30,6 +28,7 @@ from meshinfer.cli.options import (
 )
 from meshinfer.cli.output.terminal import Table, err, out, print_json, warn
 from meshinfer.cli.shell_completion import runnable_models
+from meshinfer.cli.stored_data import remove_stored
 from meshinfer.extras.batches.cli.collection import collect_by_id, collect_job, say_how_to_return, unfinished_twin
 from meshinfer.extras.batches.cli.inputs import batch_model, documents_in, files_and_prompt
 from meshinfer.extras.batches.cli.jobs import (
@@ -49,6 +48,7 @@ from meshinfer.extras.batches.cli.validation import checked_delimiter, checked_e
 from meshinfer.extras.batches.cli.waiting import counts_of
 from meshinfer.extras.batches.cli.workbook_table import is_workbook, store_sheet
 from meshinfer.extras.documents.cli.attachments import has_vision, whole_path
+from meshinfer.jobs.holdings import KINDS
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -362,7 +362,7 @@ def remove(
         typer.Argument(metavar="BATCH", help="The input file or folder, or an id from `meshinfer batch list`."),
     ] = None,
     is_all: Annotated[
-        bool, typer.Option("--all", help="All your uploaded files, batches and stored responses. It asks first.")
+        bool, typer.Option("--all", help="All that `meshinfer stored` shows, except the prefix cache. It asks first.")
     ] = False,
     yes: YesOption = False,
     home: HomeOption = None,
@@ -374,7 +374,7 @@ def remove(
         raise typer.BadParameter("name either a batch or --all", param_hint="BATCH")
     jobs, mesh = jobs_named(batch, home_or_default(home)), BatchMesh.provided(api, home, api_key)
     if is_all:
-        _remove_all(jobs, mesh, yes=yes)
+        remove_stored(mesh.url, api_key, home_or_default(home), [kind for kind in KINDS if kind != "cache"], yes=yes)
         return
     if len(jobs) > 1:
         raise _ambiguous(jobs)
@@ -386,31 +386,6 @@ def remove(
     for job in jobs:
         job.forget()
     err.print("Deleted the batch and its results." if found else "This mesh lacks the batch. Deleted its record here.")
-
-
-def _remove_all(jobs: list[TableJob], mesh: BatchMesh, *, yes: bool) -> None:
-    found = get(mesh.url, mesh.api_key, "/stored")
-    stored, missed = found["own"]["summary"], ""
-    if away := format_list(found["away"]):
-        missed += f" {away} could not be asked, and may have data of yours. Repeat this when all laptops are present."
-    if hidden := found["hidden"]["summary"]:
-        missed += (
-            f" This laptop hides {hidden} of yours from before its last `meshinfer join`. Repeat this once it has met "
-            "a member of that mesh, or run `meshinfer leave --wipe`."
-        )
-    if not stored:
-        err.print(f"Found nothing to delete.{missed}" if missed else "You have stored nothing in this mesh.")
-        return
-    # The other jobs belong to another key or mesh.
-    jobs = [job for job in jobs if mesh.batches().find(job.batch_ids)]
-    if not yes:
-        what = f"your {stored}" + (f", with the results of {format_list(job.name for job in jobs)}" if jobs else "")
-        confirm(f"--all deletes {what}", f"Delete {what}?")
-    deleted = delete(mesh.url, mesh.api_key, "/stored")["summary"]
-    for job in jobs:
-        mesh.batches().discard(job.batch_ids)  # an earlier release may not have recorded their sender
-        job.forget()
-    err.print(f"Deleted {deleted or 'nothing'}.{missed}")
 
 
 def _unknown(batch: str | None) -> BadInput:

@@ -27,13 +27,11 @@ from meshinfer.extras.batches.cli.jsonl_table import JsonLinesTable
 from meshinfer.extras.batches.cli.tables import JSON_SUFFIXES, RowPrompt, RowResult, RowTable, TableFile, TableLayout
 from meshinfer.extras.batches.cli.template import PromptTemplate, names_in
 from meshinfer.extras.batches.cli.workbook_table import WorkbookTable
+from meshinfer.jobs.local_inputs import RECORD_NAME, inputs_directory, local_inputs
 from meshinfer.system.file_names import typed_path
-from meshinfer.system.files import entries_of, read_state, remove_tree, write_atomically
+from meshinfer.system.files import read_state, remove_tree, write_atomically
 from meshinfer.system.privacy import make_private_directory
 
-_KEPT_SECONDS = 30 * 24 * 3600
-"""When a job that nobody collected is deleted. The mesh has deleted its results long before."""
-_RECORD = "job.json"
 COPY_NAME = "input"
 
 
@@ -145,7 +143,7 @@ class TableJob:
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def save(self) -> None:
-        write_atomically(Path(self.directory, _RECORD), json.dumps(dataclasses.asdict(self)).encode())
+        write_atomically(Path(self.directory, RECORD_NAME), json.dumps(dataclasses.asdict(self)).encode())
 
     def forget(self) -> None:
         remove_tree(Path(self.directory), ignore_errors=True)
@@ -156,15 +154,11 @@ def digest_of(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _jobs_directory(home: Path) -> Path:
-    return home.absolute() / "batch-jobs"
-
-
 def new_directory(home: Path) -> Path:
     """Create the directory of a job. Their names sort by age."""
     make_private_directory(home)
-    make_private_directory(_jobs_directory(home))
-    return Path(tempfile.mkdtemp(prefix=f"{time.time_ns()}-", dir=_jobs_directory(home)))
+    make_private_directory(inputs_directory(home))
+    return Path(tempfile.mkdtemp(prefix=f"{time.time_ns()}-", dir=inputs_directory(home)))
 
 
 @contextmanager
@@ -198,21 +192,8 @@ def explained_disk(what: str, remedy: str) -> Generator[None]:
 
 def stored_jobs(home: Path) -> list[TableJob]:
     """The jobs that are not collected yet, the oldest first. Deletes those that are too old."""
-    jobs: list[TableJob] = []
-    for directory in map(Path, sorted(entries_of(_jobs_directory(home)))):
-        with suppress(OSError, ValueError, KeyError):
-            if time.time() - directory.stat().st_mtime > _KEPT_SECONDS:
-                remove_tree(directory)
-            elif job := read_state(directory / _RECORD, TableJob):
-                jobs.append(dataclasses.replace(job, directory=str(directory)))
-    return jobs
-
-
-def forget_jobs(home: Path) -> None:
-    with explained_disk(
-        "the batches' copies of their input cannot be deleted", "end any `meshinfer batch`, and try again"
-    ):
-        remove_tree(_jobs_directory(home))
+    jobs = ((each.directory, read_state(each.directory / RECORD_NAME, TableJob)) for each in local_inputs(home))
+    return [dataclasses.replace(job, directory=str(directory)) for directory, job in jobs if job]
 
 
 def jobs_named(name: str | None, home: Path) -> list[TableJob]:

@@ -22,9 +22,9 @@ from meshinfer.cli.app import app
 from meshinfer.extras.batches.api import job as served_job
 from meshinfer.extras.batches.api.lines import _MAX_LINE_BYTES
 from meshinfer.extras.batches.cli import folder, preview, submission, waiting
-from meshinfer.extras.batches.cli.jobs import _jobs_directory
 from meshinfer.extras.batches.cli.submission import BatchApi
 from meshinfer.extras.batches.cli.waiting import _progress_text, _RowClock
+from meshinfer.jobs.local_inputs import inputs_directory
 from meshinfer.transport.home_lock import note_api, one_agent
 from tests.api.api_server import MODEL, Server, running
 from tests.cli.document_files import pages, write_files
@@ -54,7 +54,7 @@ class Desk:
 
     async def leftovers(self) -> list[Any]:
         stored = [(await self.server.http("GET", path)).json()["data"] for path in ("/v1/files", "/v1/batches")]
-        return [*stored[0], *stored[1], *_jobs_directory(self.home).glob("*"), *self.file.parent.glob(".*")]
+        return [*stored[0], *stored[1], *inputs_directory(self.home).glob("*"), *self.file.parent.glob(".*")]
 
 
 @pytest.fixture
@@ -209,11 +209,21 @@ async def test_rm_deletes_one_batch_and_all_only_after_a_confirmation(desk: Desk
     assert [(await desk.batch("rm", *words)).exit_code for words in ((), (desk.file,), (first,))] == [2, 1, 0]
     await desk.server.http("POST", "/v1/responses", json={"model": MODEL, "input": "hello"})
     refused = " ".join((await desk.batch("rm", "--all")).stderr.split())
-    assert "deletes your 1 file, 1 batch and 1 stored response, with the results of reviews.csv" in refused
+    assert "deletes your 1 file, 1 batch, 1 stored response and 1 local copy of a batch's input" in refused
+    assert "The results of reviews.csv" in refused
     assert await desk.leftovers()
     assert (await desk.batch("rm", "--all", "--yes")).exit_code == 0
     assert await desk.leftovers() == []
     assert (await desk.batch("rm", "--all")).exit_code == 0, "nothing is at stake"
+
+
+async def test_rm_all_deletes_an_input_whose_batch_the_mesh_no_longer_lists(desk: Desk):
+    await desk.start("--detach")
+    await desk.server.http("DELETE", "/stored")
+    assert await desk.leftovers()
+    assert "Deleted your 1 local copy" in (await desk.batch("rm", "--all", "--yes")).stderr
+    assert await desk.leftovers() == []
+    assert "You have stored nothing" in (await desk.batch("rm", "--all")).stderr
 
 
 async def test_a_laptop_without_the_input_collects_by_the_id(desk: Desk, tmp_path: Path):
