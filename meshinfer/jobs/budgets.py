@@ -101,7 +101,7 @@ class SenderBudgets:
         account.copies[copy] = None
         account.own_bytes += own_bytes
         self._others_bytes += 0 if account.is_owners else account.total - before
-        return _oldest(account, max(before, self._budget(is_owners=account.is_owners)), but=copy)
+        return _oldest(account, max(before, self._budget(is_owners=account.is_owners)), new=copy)
 
     def release(self, copy: RequestCopy) -> None:
         if charge := self._charges.pop(copy, None):
@@ -113,9 +113,10 @@ class SenderBudgets:
             self._others_bytes += 0 if account.is_owners else account.total - before
 
 
-def _oldest(account: _Account, limit_bytes: int, but: RequestCopy) -> Iterator[RequestCopy]:
+def _oldest(account: _Account, limit_bytes: int, new: RequestCopy) -> Iterator[RequestCopy]:
     for copy in sorted(account.copies, key=lambda each: each.touched_at) if account.total > limit_bytes else ():
-        if account.total <= limit_bytes:
+        # After a takeover, another laptop may send copies of old responses. They must not displace newer ones.
+        if account.total <= limit_bytes or (copy is new and not new.is_origin):
             return
-        if copy is not but:
+        if copy is not new:
             yield copy

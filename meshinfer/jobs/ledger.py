@@ -251,6 +251,8 @@ class CopyLedger:
             copy = self._accept(copy, view)
             if copy.is_origin:
                 return JournalAck("outdated")
+        if is_awaited:
+            self.store.charge(copy)  # nothing gives way to a response that is only read here
         self.make_room(copy)
         if copy.is_dropped:
             return _FULL

@@ -203,7 +203,8 @@ class DetachedRequests:
         `work` generates the response. If it is None, `JournalWorker.resume` does so from `values`, as after a takeover.
 
         Raises:
-            NoRoom: running requests take too much memory, or its result could not be kept. NodeLeaving: this node is about to exit.
+            NoRoom: running requests take too much memory, or its result could not be kept.
+            NodeLeaving: this node is about to exit.
         """
         if self._view().is_leaving:
             raise NodeLeaving("this node is leaving", do="try again at another node")

@@ -77,6 +77,19 @@ def test_a_full_laptop_refuses_only_those_who_would_take_more(ledger: CopyLedger
     assert not ledger.store.refusal(header_of("new", "dan"), 20)
 
 
+@pytest.mark.parametrize(
+    ("age_seconds", "is_awaited", "left"), [(0, False, [1, 2, 3]), (60, False, [0, 1, 2, 3]), (0, True, [0, 1, 2, 3])]
+)
+def test_only_a_newer_backup_displaces_a_response(
+    ledger: CopyLedger, age_seconds: float, is_awaited: bool, left: list[int]
+) -> None:
+    stored = fill(ledger, "ann", 4)
+    data, version = bytes(keep(ledger, "", 0).journal.data), JournalVersion(1, NodeId("one"))
+    update = JournalUpdate(header_of("copy", "ann"), version, (), age_seconds, len(data), 0, data, is_ended=True)
+    assert ledger.receive(NodeId("one"), update, VIEW, CopyPrivacy(), is_awaited=is_awaited).usable == len(data)
+    assert kept(stored) == left
+
+
 def test_a_sender_above_its_budget_gives_up_only_what_a_new_response_takes(ledger: CopyLedger) -> None:
     earlier = [ledger.open(header_of(f"earlier {each}", "app"), VIEW, is_copied=True) for each in range(20)]
     for copy in earlier:
