@@ -15,9 +15,7 @@ _FILES = "simulated laptops have no model files; tests/e2e and tests/models have
 _NAMES = "it writes one replicated record, as POST /keys does; tests/sim/membership/test_model_records.py"
 WITHOUT_ACTION = {
     **dict.fromkeys(("POST /tokenize", "POST /detokenize", "POST /v1/messages/count_tokens", "POST /api/show"), _READS),
-    **dict.fromkeys(("POST /invitation", "POST /page/failover"), _READS),
-    **dict.fromkeys(("POST /page/sign-in", "POST /page/sign-out"), _NAMES),
-    "DELETE /cache/chats/{cache_id}": "it changes the rules that DELETE /cache does; tests/sim/caches/test_cache_privacy.py",
+    "POST /invitation": _READS,
     "POST /documents": "it stores nothing, and its parser is a process",
     **dict.fromkeys(("POST /api/pull", "POST /models/pull", "POST /models/fetch"), _FILES),
     "DELETE /pulls/{model:path}": _FILES,
@@ -105,6 +103,17 @@ def test_a_seed_repeats_exactly() -> None:
 def test_a_fault_that_was_found_stays_fixed(script: RunScript) -> None:
     result = play(script)
     assert not result.violations, result
+
+
+@pytest.mark.ci
+@pytest.mark.posix("simulated homes need POSIX permissions")
+@pytest.mark.parametrize(("seed", "sender"), [(1, "the owner"), (5, "the guest")])
+def test_a_flood_a_sign_out_and_a_deleted_chat_leave_the_others_data(seed: int, sender: str) -> None:
+    stored = ((0, "stored_response", each) for each in range(3))
+    result = play(RunScript(15, (*stored, (10, "flood", seed), (11, "sign_out", 1), (12, "delete_chat_cache", 1))))
+    assert not result.violations, result
+    assert {"flood lost its oldest", "signed out", "chat's cache deleted"} <= set(result.outcomes), result
+    assert any(sender in line and "floods" in line for line in result.log)
 
 
 @pytest.mark.ci

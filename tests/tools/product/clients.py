@@ -11,11 +11,15 @@ from typing import Any
 
 import trio
 
+from meshinfer.api.security.client_keys import ID_DIGITS, hash_of
 from meshinfer.base.ids import handle_of
 from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.extras.simulator.exact_answers import exact_answer
+from meshinfer.jobs.holdings import KINDS
+from meshinfer.prefix_cache.blocks import chat_salt, chat_tag
 from tests.tools.product.history import ActionSpan, BulkDeletion, ModelDemand, RunHistory, StoredObject, action, one_of
 from tests.tools.product.laptops import (
+    BUDGET_BYTES,
     EMBEDDER,
     MAX_CONTEXT_TOKENS,
     MODELS,
@@ -157,6 +161,27 @@ async def _stored_response(history: RunHistory, rng: random.Random) -> None:
         path = f"/v1/responses/{previous}"
         history.objects.append(StoredObject("response", path, key, canary.encode(), text, demand.span, laptop))
         turns.append(text)
+
+
+@action("client")
+async def _flood(history: RunHistory, rng: random.Random) -> None:
+    """A guest or a laptop's owner stores more responses than its budget holds. Only its own may go."""
+    if "flood" in history.outcomes:  # several would fill the room that the others share
+        return
+    history.outcomes.append("flood")
+    key, laptop, model, ids = rng.choice(history.keys), history.entry(rng), MODELS[2].model_id, list[str]()
+    history.note(f"{_who(key)} floods {laptop.name} with responses")
+    history.deletions.append(BulkDeletion(key, laptop, span := ActionSpan("flood")))
+    with history.demanding(model, 0, key):
+        for _ in range(4):  # each has an id that takes a third of the budget, and is in no prompt
+            item = {"role": "user", "content": "Hi", "id": rng.randbytes(BUDGET_BYTES // (12 if key else 6)).hex()}
+            body = {"model": model, "input": [item], "max_output_tokens": 1}
+            if (reply := await laptop.call("POST", "/v1/responses", body, key)).code:
+                break
+            ids.append(reply.json["id"])
+    span.end = shared_time()
+    if ids and (await laptop.call("GET", f"/v1/responses/{ids[0]}", key=key)).status == 404:
+        history.outcomes.append("flood lost its oldest")
 
 
 @action("client")
@@ -311,7 +336,8 @@ async def _delete_all(history: RunHistory, rng: random.Random) -> None:
     history.note(f"{_who(key)} deletes everything at {laptop.name}")
     history.deletions.append(BulkDeletion(key, laptop, span := ActionSpan("delete all")))
     with history.disturbing("delete all"):
-        reply = await laptop.call("DELETE", "/stored", key=key)
+        query = f"?kinds={','.join(KINDS)}" if not key and rng.random() < 0.5 else ""
+        reply = await laptop.call("DELETE", f"/stored{query}", key=key)
     span.end = shared_time()
     # It finds only what the present laptops have.
     for each in own if reply.status == 200 else ():
@@ -380,3 +406,54 @@ async def _page_chat(history: RunHistory, rng: random.Random) -> None:
         await laptop.call("DELETE", f"/v1/chat/completions/{events[0]['id']}", key=key)
     elif not is_whole:
         demand.span.end = math.inf  # it may run without its client
+
+
+@action("client", "DELETE /cache/chats/{cache_id}")
+async def _delete_chat_cache(history: RunHistory, rng: random.Random) -> None:
+    """A chat's cache is deleted, as the page does with the chat. Every laptop learns that, and the chat can go on."""
+    model, key, cache_id, seed = _model(rng), rng.choice(history.keys), _canary(rng), rng.getrandbits(16)
+    messages = [{"role": "user", "content": (question := f"Why {rng.random()}?")}]
+    body = {"model": model, "messages": messages, "seed": seed, "max_tokens": 4, "cache_id": cache_id}
+
+    async def chat() -> None:
+        with history.demanding(model, 0, key) as demand:
+            reply = await history.entry(rng).call("POST", "/v1/chat/completions", body, key)
+        check_error(history, demand, reply.code, reply)
+        if not reply.code:
+            text, expected = reply.json["choices"][0]["message"]["content"], _chat_answer([question], seed, 4)
+            history.require(text.strip() == expected.strip(), "text", f"a chat has {text!r} instead of {expected!r}")
+
+    await chat()
+    history.note(f"{_who(key)} deletes a chat's cache")
+    start, reply = shared_time(), await history.entry(rng).call("DELETE", f"/cache/chats/{cache_id}", key=key)
+    if history.is_calm(start) and not history.has_shrunk and key not in history.removed_keys:
+        tag = chat_tag(chat_salt(key and hash_of(key)[:ID_DIGITS], cache_id))
+        for laptop in history.household.members:
+            cleared = [each for each, *_ in laptop.node.services.this_node.own_card().cache_rules.chats]
+            history.require(reply.status == 204 and tag in cleared, "deletion", f"{laptop.name} keeps a chat's cache")
+        history.outcomes.append("chat's cache deleted")
+    await chat()
+
+
+@action("client", "POST /page/sign-in", "POST /page/sign-out", "POST /page/failover")
+async def _sign_out(history: RunHistory, rng: random.Random) -> None:
+    """A guest's browser signs in and out. No laptop then accepts its cookie or its token, but all accept the key."""
+    if (key := one_of(rng, history.keys[1:])) is None:
+        return
+    laptop, start = history.entry(rng), shared_time()
+    history.note(f"{_who(key)} signs in and out at {laptop.name}")
+    browser = {"cookie": (await laptop.call("POST", "/page/sign-in", {"key": key})).cookie}
+    if not browser["cookie"] or (failover := await laptop.call("POST", "/page/failover", {}, headers=browser)).code:
+        return
+    other, token = history.entry(rng), failover.json["token"]
+
+    async def statuses() -> list[int]:
+        asked = ((laptop, "", browser), (other, token, {}), (other, key, {}))
+        return [(await at.call("GET", "/v1/models", key=it, headers=headers)).status for at, it, headers in asked]
+
+    before, reply = await statuses(), await laptop.call("POST", "/page/sign-out", headers=browser)
+    after = await statuses()
+    history.require(reply.status != 204 or after[0] != 200, "privacy", f"{laptop.name} accepts a signed-out cookie")
+    if history.is_calm(start) and not history.has_shrunk and key not in history.removed_keys:
+        history.require(before + after == [200, 200, 200, 401, 401, 200], "privacy", f"a sign-out: {before}, {after}")
+        history.outcomes.append("signed out")

@@ -97,7 +97,7 @@ class StoredObject:
 
 
 class BulkDeletion(NamedTuple):
-    """The removal of a key, or a caller's deletion of all that it has stored."""
+    """The removal of a key, a caller's deletion of all that it has stored, or its flood of responses."""
 
     key: str
     laptop: HouseholdLaptop

@@ -39,6 +39,8 @@ HOME_CODE, OTHER_CODE = "asleep-stood-surface-apache-cane-robotics", "roast-sque
 MAX_CONTEXT_TOKENS = 1024
 STORE_BYTES = 3 * MIB
 """The limit for files and batches. It is small enough for one guest's batch to fill it."""
+BUDGET_BYTES = 6 * MIB
+"""A laptop's owner's budget for responses. A key's half holds 15 short ones, so only a flood exceeds it."""
 QUEUE_LIMIT = 16
 NODE_WAIT_SECONDS = 15.0
 STEP_SECONDS = 0.25
@@ -74,6 +76,8 @@ class HttpReply:
 
     status: int = 0
     body: bytes = b""
+    cookie: str = ""
+    """The name and the value of the cookie that it sets."""
 
     @property
     def json(self) -> Any:
@@ -167,6 +171,7 @@ class HouseholdLaptop:
         async def send(message: Message) -> None:
             nonlocal status
             status = message.get("status", status)
+            reply.cookie += dict(message.get("headers", ())).get(b"set-cookie", b"").decode().partition(";")[0]
             if not left.is_set() and (piece := message.get("body")):
                 reply.body += piece
                 on_data(piece)
@@ -275,5 +280,6 @@ def app_of(node: SimNode) -> ASGIApp:
 
     assert node.services.batches is not None
     node.services.batches.store.limit_bytes = STORE_BYTES
+    node.services.detached.store.budgets.owners_bytes = BUDGET_BYTES
     backend = AgentBackend(node.services, text_directory, members, remove_model=remove_model, roster=node.roster)
     return make_app(backend, this_node.settings, TextLibrary(lambda _: text), partial(wake_for_request, this_node))

@@ -10,7 +10,7 @@
 | privacy | Nobody reads another's data. No reply or log has its id or its text, and no disk has them unencrypted. |
 | mesh | Nothing reaches another mesh, and a removed laptop deletes the others' data. |
 | durability | After any restarts, its owner reads acknowledged data by id, and lists it, while one disk has a copy. |
-| named | Nothing is deleted that its owner did not name, except with its key or its laptop. |
+| named | No sender's action, not even a laptop's owner's, removes another's data, except with its key or its laptop. Its own goes only if it names it, or exceeds its budget. |
 | deletion | Deleted data is not served, and is in no file. |
 | progress | All accepted work ends, and the mesh does not stand idle beside it. |
 | rest | No session, claim, lease or task is left, nothing has raised, and the mesh becomes dormant. |
