@@ -96,7 +96,7 @@ class StoredApi(Endpoints):
 
     @route("DELETE", "/stored", answer=StoredCounts, query=_DeleteQuery)
     async def _delete(self, request: Request) -> Response:
-        """Delete the caller's files, batches and stored responses, or other `kinds`, on all nodes. Running ones are stopped."""
+        """Delete the caller's files, batches and stored responses, or other `kinds`, on all nodes. Running ones stop."""
         backend, key_id, deleted = self._backend, self._caller(request), list[RequestHeader]()
         kinds = validated(_DeleteQuery, dict(request.query_params)).kinds.split(",")
         if key_id and ("inputs" in kinds or "cache" in kinds):
