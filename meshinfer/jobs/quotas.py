@@ -60,6 +60,8 @@ class ResponseTable(CopyTable):
     def __init__(self, disk: EncryptedTable, may_write: Callable[[], bool], budgets: SenderBudgets) -> None:
         super().__init__()
         self._disk, self._may_write, self.budgets = disk, may_write, budgets
+        self._could_write = True
+        """What `may_write` said last. `refusal` needs it in threads, which must not call that."""
         self._running: dict[RequestCopy, None] = {}
 
     def __iter__(self) -> Iterator[RequestCopy]:
@@ -79,8 +81,8 @@ class ResponseTable(CopyTable):
 
     def new_journal(self, header: RequestHeader) -> Journal:
         # Another version of a copy stays where that is, because it may replace the copy's journal.
-        is_known = self.get(header.request_id) is not None
-        is_on_disk = self._disk.get(header.request_id) if is_known else header.is_durable and self._may_write()
+        is_known, self._could_write = self.get(header.request_id) is not None, self._may_write()
+        is_on_disk = self._disk.get(header.request_id) if is_known else header.is_durable and self._could_write
         return self._disk.new_journal(header) if is_on_disk else super().new_journal(header)
 
     def add(self, copy: RequestCopy) -> None:
@@ -99,7 +101,7 @@ class ResponseTable(CopyTable):
         self, header: RequestHeader, size_bytes: int, log_bytes: int = 0, *, is_copied: bool = True
     ) -> NoRoom | None:
         size_bytes += log_bytes
-        is_on_disk = header.is_durable and is_copied and self._may_write()
+        is_on_disk = header.is_durable and is_copied and self._could_write
         return self.budgets.refusal(
             header, charge_for(size_bytes, log_bytes) if is_on_disk else charge_for(0, size_bytes)
         )

@@ -6,12 +6,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.jobs.budgets import MEMORY_WEIGHT, RESPONSE_BYTES
+from meshinfer.jobs.budgets import MEMORY_WEIGHT, RESPONSE_BYTES, SenderBudgets
+from meshinfer.jobs.database import CopyDatabase, SavedRows
+from meshinfer.jobs.disk import EncryptedTable
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ledger import CopyLedger
 from meshinfer.jobs.privacy import CopyPrivacy
+from meshinfer.jobs.quotas import ResponseTable
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.wire.detached import JournalUpdate, JournalVersion
 from tests.jobs.test_ledger import VIEW, header_of, keep, ledger_of
@@ -40,6 +44,13 @@ def test_a_sender_loses_only_its_own_oldest(ledger: CopyLedger) -> None:
     owners[5].touched_at -= 1  # after a restart, the copies arrive in any order
     fill(ledger, "", 1)
     assert (kept(owners), len(kept(others))) == ([0, 1, 2, 3, 4, 6, 7], 4)
+
+
+async def test_a_thread_may_ask_for_room(tmp_path: Path) -> None:
+    disk = EncryptedTable(CopyDatabase(tmp_path), SavedRows())
+    # As an agent's does, this `may_write` works only on the event loop.
+    table = ResponseTable(disk, lambda: trio.current_time() >= 0, SenderBudgets("own", 8 * UNIT))
+    assert await trio.to_thread.run_sync(table.refusal, header_of("new"), UNIT) is None
 
 
 def test_another_laptops_owner_is_another_sender(ledger: CopyLedger) -> None:
