@@ -95,7 +95,7 @@ def test_the_generated_references_are_current():
 @pytest.mark.parametrize("files", [PAGES, SOURCES], ids=["manual", "messages"])
 def test_commands_that_users_are_told_to_type_exist(files: tuple[Path, ...]):
     typed = re.compile(
-        r"(?:^\$ |`)meshinfer ((?:models |service |cache |engine |keys |batch (?=collect|cancel|list|rm))?[a-z]+)\b([^`#\n|]*)",
+        r"(?:^\$ |`)meshinfer ((?:models |service |cache |engine |keys |stored (?=rm)|batch (?=collect|cancel|list|rm))?[a-z]+)\b([^`#\n|]*)",
         re.MULTILINE,
     )
 
