@@ -15,9 +15,10 @@ from meshinfer.failover.replicas.awaiting import BlockWaits
 from meshinfer.failover.replicas.seat_blocks import SeatBlocks
 from meshinfer.failover.replicas.sync import CacheSync
 from meshinfer.jobs.database import BATCHES, RESPONSES
+from meshinfer.jobs.local_inputs import local_inputs
 from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.replication import ReplicatedRequests
-from meshinfer.jobs.storage import DiskCopyStorage
+from meshinfer.jobs.storage import DurableStorage
 from meshinfer.machine.layer_checks import LayerChecks
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.cache_upkeep import keep_cache_bounded
@@ -53,6 +54,8 @@ _BETWEEN_STEPS_SECONDS = 1.0
 
 It spans several heartbeats. Raising it sends those packets for longer after a response.
 """
+_INPUTS_SECONDS = 600.0
+"""How often the home is searched for expired inputs of batches. Raising it keeps them longer after their expiry."""
 CACHES_SECONDS = 40.0
 """How long a leaving node waits for other nodes to fetch its KV cache blocks, from the start of the hand-over.
 
@@ -90,9 +93,9 @@ class Services(NamedTuple):
         make_saved_chats_private(this_node.settings.home)
         set_aside(this_node)
         owners = OwnerKeys(provide_owner(this_node.settings.home, this_node.node_id))
-        detached = ReplicatedRequests(this_node, removed_keys, storage=DiskCopyStorage(this_node, owners, RESPONSES))
+        detached = ReplicatedRequests(this_node, removed_keys, storage=DurableStorage(this_node, owners, RESPONSES))
         # Create the batch storage first: it reads the previous mesh's id from disk, which `take_back` overwrites.
-        batches = ReplicatedRequests(this_node, removed_keys, topic=BATCHES, storage=DiskCopyStorage(this_node, owners))
+        batches = ReplicatedRequests(this_node, removed_keys, topic=BATCHES, storage=DurableStorage(this_node, owners))
         take_back(this_node)
         seats = SeatService(this_node)
         cache_sync = CacheSync(this_node, lambda: seats.has_sessions)
@@ -201,6 +204,14 @@ class Services(NamedTuple):
             for instance in handed_over:
                 draining.start_soon(hand_over_caches, instance)
 
+    async def _prune_inputs(self) -> None:
+        """Delete the home's copies of batches' inputs when they expire, or when their batches are deleted."""
+        node, deletions = self.this_node, self.batches.deletions()
+        while True:
+            await node.in_thread(partial(local_inputs, node.settings.home, self.batches.is_deleted))
+            with trio.move_on_after(_INPUTS_SECONDS):
+                await deletions.changed()
+
     async def run(self) -> None:
         """Run all services until cancelled. All runners have ended when this returns."""
         self.planner.node_waits.absences().stalling = partial(_stalling_nodes, self.this_node)
@@ -231,6 +242,7 @@ class Services(NamedTuple):
             nursery.start_soon(self.sessions.run, name="sessions")
             nursery.start_soon(self.detached.run, name="detached requests")
             nursery.start_soon(self.batches.run, name="batches")
+            nursery.start_soon(self._prune_inputs, name="batches' inputs")
             keepers = self.detached, self.batches, self.registry, self.placer.loads, self.cache
             restorers = [each.restore_from for each in keepers]
             nursery.start_soon(follow_mesh_ids, self.this_node, restorers, name="other meshes")

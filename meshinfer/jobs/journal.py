@@ -71,8 +71,6 @@ class PartPool:
         self.parts: dict[bytes, ValuePart] = {}
         self.size_bytes = 0
         """The total size of the pool's data chunks and of the request logs that use the pool."""
-        self.log_bytes = 0
-        """The logs' part of that. They are always in memory."""
         self._users = Counter[bytes]()
 
     def hold(self, part: ValuePart) -> ValuePart:
@@ -81,6 +79,10 @@ class PartPool:
             self.size_bytes += part.size_bytes
         self._users[part.digest] += 1
         return self.parts[part.digest]
+
+    def share_of(self, digests: Iterable[bytes]) -> int:
+        """The size of these parts, each divided among its users."""
+        return round(sum(self.parts[each].size_bytes / self._users[each] for each in digests))
 
     def release(self, digest: bytes) -> None:
         self._users[digest] -= 1
@@ -168,6 +170,11 @@ class Journal:
     @property
     def events(self) -> int:
         return len(self._events)
+
+    @property
+    def own_bytes(self) -> int:
+        """The size of the log, and its share of the parts. So the sum over a key's journals counts each part once."""
+        return len(self.data) + self._account.share_of(self.parts)
 
     def events_within(self, length: int) -> int:
         """The number of stream events in the log's first `length` bytes."""
@@ -284,7 +291,6 @@ class Journal:
 
     def _grow(self, size_bytes: int) -> None:
         self.pool.size_bytes += size_bytes
-        self.pool.log_bytes += size_bytes
         self._account.size_bytes += size_bytes
 
     def _apply_next(self, *, is_ended: bool) -> bool:

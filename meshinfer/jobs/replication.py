@@ -16,7 +16,7 @@ from typing import get_args
 import trio
 
 from meshinfer.base.backoff import Backoff
-from meshinfer.base.change_signal import ChangeSignal
+from meshinfer.base.change_signal import ChangeSignal, Watch
 from meshinfer.base.errors import MeshinferError, NoRoom, PeerLost
 from meshinfer.base.ids import NodeId, SessionId
 from meshinfer.base.polling import wait_until
@@ -26,6 +26,7 @@ from meshinfer.jobs.effects import (
     CopySignal,
     CopyView,
     LedgerEffect,
+    PruneSealed,
     SendJournal,
     SendTombstones,
 )
@@ -34,8 +35,8 @@ from meshinfer.jobs.outboxes import Outboxes
 from meshinfer.jobs.privacy import CopyPrivacy
 from meshinfer.jobs.requests import ASK_SECONDS, REACH_SECONDS, DetachedRequests
 from meshinfer.jobs.sealing import SavedState
-from meshinfer.jobs.storage import CopyStorage
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.storage import VolatileStorage
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.jobs.summaries import ask_for_summaries, first_page
 from meshinfer.jobs.tombstones import Tombstones, name_of
 from meshinfer.jobs.unsealing import Unsealing
@@ -86,9 +87,9 @@ class ReplicatedRequests(DetachedRequests):
         self,
         this_node: ThisNode,
         removed_keys: Callable[[], frozenset[str]] = frozenset,
-        store: CopyStore | None = None,
+        store: CopyTable | None = None,
         topic: str = "",
-        storage: CopyStorage | None = None,
+        storage: VolatileStorage | None = None,
     ) -> None:
         self._tombstones_name = f"deleted-{topic or 'responses'}.json"
         self._tombstones = Tombstones(this_node.settings.home / self._tombstones_name)
@@ -110,7 +111,7 @@ class ReplicatedRequests(DetachedRequests):
         """The requests that this node is fetching from other nodes, because one of its clients has asked for them."""
         self._signals = {each: ChangeSignal() for each in get_args(CopySignal)}
         self._watches = {each: signal.watch() for each, signal in self._signals.items()}
-        self._saving_tombstones, self._has_new_tombstones = trio.Lock(), False
+        self._saving_tombstones = trio.Lock()
         self._storage.on_loss = self._lose
         for copy in self.store:
             self._ledger.restored(copy)
@@ -170,16 +171,13 @@ class ReplicatedRequests(DetachedRequests):
             case CopyEffect("acknowledged", copy):
                 copy.released = max(copy.released, self._outboxes.released(copy))
                 self._wake(copy)
+            case PruneSealed(handle):
+                if self._storage.is_sealed(handle):
+                    self._prune_sealed([handle])
             case str() if effect != "freed":
-                self._has_new_tombstones |= effect == "deletions"
                 self._signals[effect].notify()
             case _:
                 super()._carry_out(effect)
-
-    def _act(self) -> None:
-        super()._act()
-        if self._has_new_tombstones:
-            self._prune_sealed()
 
     def _replicate(self, copy: RequestCopy) -> int:
         if not (copy.is_origin and copy.followers):
@@ -195,6 +193,7 @@ class ReplicatedRequests(DetachedRequests):
             if mesh_ids != (mesh_ids := self._this_node.mesh_ids()):
                 for copy in self._storage.follow_mesh(mesh_ids):
                     self._ledger.restored(copy)
+                self._unsealing.update_warning()
                 privacy = None
             if privacy != (privacy := self._privacy()):
                 self._ledger.follow_privacy(privacy)
@@ -358,16 +357,17 @@ class ReplicatedRequests(DetachedRequests):
         headers, _ = await self._unsealing.exchange(self._ledger.peers.keys() - self._this_node.mesh.doubtful())
         return [each for each in headers if not self._tombstones.covering(each)]
 
-    def _prune_sealed(self) -> bool:
-        """Apply deletions and expiry, which need no key. Returns whether sealed copies remain."""
-        privacy, self._has_new_tombstones = self._privacy(), False
+    def _prune_sealed(self, handles: Collection[str] | None = None) -> None:
+        """Apply deletions and expiry, which need no key, to all sealed copies or to those with these handles."""
+        privacy = None if handles else self._privacy()
 
-        def is_gone(state: SavedState) -> bool:
-            return bool(self._tombstones.covering(state.header)) or privacy.forbids(state.header)
+        def is_gone(state: SavedState, is_hidden: bool) -> bool:
+            is_forbidden = privacy and not is_hidden and privacy.forbids(state.header)  # another mesh has other rules
+            return bool(is_forbidden or self._tombstones.covering(state.header))
 
-        remain = self._storage.prune_sealed(is_gone, self._tombstones.erased_results)
-        self._unsealing.update_warning()
-        return remain
+        deleted = self._storage.prune_sealed(is_gone, self._tombstones.erased_results, handles)
+        if not all(each.is_ended for each in deleted):
+            self._unsealing.update_warning()
 
     async def _follow_keys(self) -> None:
         """At a client's first call, unseal its copies with its key, and lock its copies from earlier releases."""
@@ -484,21 +484,21 @@ class ReplicatedRequests(DetachedRequests):
 
     # --- lists ----------------------------------------------------------------------------------
 
-    async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+    async def _survey(self, request: SummariesRequest) -> tuple[list[RequestSummary], set[NodeId]]:
         self._unseal([request.request_id])
         request = replace(request, laptop_id=self.owners.laptop_id)
         own, mesh = self.held(request.request_id, request.client_key_id), self._this_node.mesh
         if own and self._ledger.is_undisputed(own):
-            return self._own_summaries(request)
+            return await super()._survey(request)
         with trio.move_on_after(REACH_SECONDS):
             while True:
                 if not request.request_id:
                     await self.unseal_all()
-                here = self._own_summaries(request)
+                here = [*self._own_summaries(request)]
                 others, silent = await ask_for_summaries(mesh, self._summaries_method, self._ledger.peers, request)
                 found = self._ledger.latest([*here, *others], self._privacy())
                 if found or (self._has_met_peers() and (not request.request_id or silent <= mesh.out_of_reach())):
-                    return found
+                    return found, silent | ({self._this_node.node_id} if self._storage.is_unreadable else set())
                 await trio.sleep(RETRY_SECONDS[0])
         raise PeerLost("a node that may have it does not answer", do="try again, or ask another node")
 
@@ -536,7 +536,8 @@ class ReplicatedRequests(DetachedRequests):
 
     async def _save_tombstones(self) -> bool:
         async with self._saving_tombstones:
-            return await self._this_node.in_thread(partial(self._tombstones.save, self._tombstones.pruned()))
+            with trio.CancelScope(shield=True):  # the new tombstones are handed out only once
+                return await self._this_node.in_thread(self._tombstones.saving())
 
     async def _keep_tombstones_saved(self) -> None:
         while True:
@@ -545,14 +546,20 @@ class ReplicatedRequests(DetachedRequests):
                 await trio.sleep(_RECHECK_SECONDS)
             await trio.sleep(0.2)  # batch the writes, in case a script deletes thousands of responses
 
+    def deletions(self) -> Watch:
+        return self._signals["deletions"].watch()
+
+    def _expire_now(self) -> None:
+        self._prune_sealed()
+        super()._expire_now()
+
     async def _expire(self) -> None:
         """Periodically free expired requests and files. Reads check the expiry themselves, so a delay is harmless."""
         while True:
-            if not (self._prune_sealed() or len(self.store) or self._ledger.incoming):
+            self._expire_now()
+            if not (len(self.store) or self._ledger.incoming or self._storage.sealed() or self._storage.hidden()):
                 await self._watches["copies"].changed()
             await trio.sleep(ARRIVAL_SECONDS)
-            self._ledger.expire(self._view())
-            self._act()
 
 
 def _one_copy_warning(refused: Sequence[RequestCopy]) -> str:

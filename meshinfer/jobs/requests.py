@@ -9,23 +9,34 @@ from __future__ import annotations
 import contextvars
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import batched, islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import BadInput, MeshinferError, NodeLeaving, NoRoom, NotFound, PeerLost
+from meshinfer.base.ids import NodeId
 from meshinfer.jobs.effects import CopyEffect, CopyView, LedgerEffect
 from meshinfer.jobs.journal import Diverged, Journal, RequestOutcome, Value, ValuePart
 from meshinfer.jobs.ledger import CopyLedger
 from meshinfer.jobs.ownership import DataRights, rights_of
 from meshinfer.jobs.privacy import CopyPrivacy
-from meshinfer.jobs.storage import CopyStorage
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.storage import VolatileStorage
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.jobs.tombstones import Tombstones, handle_for
 from meshinfer.wire.detached import RequestHeader, RequestSummary, SummariesRequest, Tombstone
 from meshinfer.wire.requests import Waiting
@@ -61,6 +72,14 @@ class JournalWorker(Protocol):
     def is_same(self, one: bytes, other: bytes, /) -> bool:
         """Whether two versions of an event differ only in statistics and warnings."""
         ...
+
+
+class SentItem(NamedTuple):
+    """A file, a batch or a response, as its owner sees it in the list of all that is stored."""
+
+    header: RequestHeader
+    size_bytes: int
+    expires_at: float
 
 
 def cut_off() -> PeerLost:
@@ -138,16 +157,18 @@ class JournalWriter:
     def _written(self) -> None:
         self._copy.touched_at = time.time()
         self._requests.changed(self._copy)
-        self._requests.make_room()
 
 
 class DetachedRequests:
     """Runs and stores requests that outlive their connection, on one node. A subclass adds replication."""
 
     def __init__(
-        self, store: CopyStore | None = None, storage: CopyStorage | None = None, tombstones: Tombstones | None = None
+        self,
+        store: CopyTable | None = None,
+        storage: VolatileStorage | None = None,
+        tombstones: Tombstones | None = None,
     ) -> None:
-        self._storage = storage or CopyStorage(store)
+        self._storage = storage or VolatileStorage(store)
         self.store = self._storage.store
         self._ledger = CopyLedger(self.store, tombstones or Tombstones(None), self.is_same)
         self.owners = self._storage.owners
@@ -157,6 +178,7 @@ class DetachedRequests:
         self._has_left = False
         self._writers: dict[str, JournalWriter] = {}
         self._changes: dict[str, ChangeSignal] = {}
+        self._storage.on_write = self._wake_all
 
     def use(self, worker: JournalWorker) -> None:
         self._worker = worker
@@ -181,12 +203,15 @@ class DetachedRequests:
         `work` generates the response. If it is None, `JournalWorker.resume` does so from `values`, as after a takeover.
 
         Raises:
-            NoRoom: running requests take too much memory. NodeLeaving: this node is about to exit.
+            NoRoom: running requests take too much memory, or its result could not be kept.
+            NodeLeaving: this node is about to exit.
         """
         if self._view().is_leaving:
             raise NodeLeaving("this node is leaving", do="try again at another node")
-        if not self.store.admits(self._size_of(values), header.client_key_id):
+        if not self.store.admits(size_bytes := self._size_of(values), header.client_key_id):
             raise self.no_room(header.client_key_id)
+        if refusal := self.store.refusal(header, size_bytes * header.is_durable, is_copied=is_copied):
+            raise refusal
         copy = self._open(header, is_copied=is_copied)
         for name, each in values.items():
             copy.journal.put(name, each)
@@ -194,21 +219,19 @@ class DetachedRequests:
             copy.journal.add_event(event)
         self._run(copy, work)
         self.changed(copy)
-        self.make_room()
         return copy
 
     def keep(
         self, header: RequestHeader, values: Mapping[str, Sequence[Value]], *, is_copied: bool, event: bytes = b""
     ) -> None:
-        """Store a file, or the results of a request that has ended with its connection."""
-        if self._privacy().forbids(header) or self._size_of(values) > self.store.limit_bytes:
+        """Store a file, or the results of a request that has ended with its connection. The caller has checked the room."""
+        if self._privacy().forbids(header):
             return
         copy = self._open(header, is_copied=is_copied)
         for name, each in values.items():
             copy.journal.put(name, each, is_kept=True)
         copy.journal.end("complete", event)
         self.changed(copy)
-        self.make_room()
 
     @contextmanager
     def uploading(self, header: RequestHeader) -> Generator[Journal]:
@@ -234,12 +257,6 @@ class DetachedRequests:
         if not self.store.usage(size_bytes, client_key_id).admits_results:
             raise self.no_room(client_key_id)
 
-    def make_room(self) -> None:
-        """Evict ended requests while the store is overfull. If that is not enough, end the largest running one."""
-        if self.store.is_overfull:
-            self._ledger.make_room(time.time())
-            self._act()
-
     def no_room(self, client_key_id: str = "") -> NoRoom:
         return self.store.no_room(client_key_id)
 
@@ -259,7 +276,7 @@ class DetachedRequests:
         return self._storage.is_on_disk(copy) and self._view().is_leaving
 
     def changed(self, copy: RequestCopy) -> None:
-        """Call this after any change of `copy`, to replicate and save the change and to wake the readers.
+        """Call this after any change of `copy`, to replicate and save it, to wake the readers and to apply the limits.
 
         At the origin, it first carries out what clients have asked for: a cancellation, or closing an open fork.
         """
@@ -272,6 +289,8 @@ class DetachedRequests:
         copy.released = max(copy.released, self._replicate(copy))
         self._wake(copy)
         self._storage.note_change(copy)
+        self._ledger.make_room(copy)
+        self._act()
 
     def _size_of(self, values: Mapping[str, Sequence[Value]]) -> int:
         return self.store.size_of(part for each in values.values() for value in each for part in value)
@@ -396,16 +415,22 @@ class DetachedRequests:
         found = await self.summaries(SummariesRequest(client_key_id or None, is_brief=is_brief))
         return [each for each in found if self.rights(each.header, client_key_id) >= least]
 
-    async def sent_by(self, client_key_id: str) -> list[RequestHeader]:
-        """All that a caller has stored on the present laptops, including what is sealed there."""
-        found = [each.header for each in await self.listed(client_key_id, DataRights.OWN, is_brief=True)]
-        sealed = [each for each in await self.unseal_all() if self.rights(each, client_key_id) >= DataRights.OWN]
-        return list({each.handle: each for each in (*sealed, *found)}.values())
+    async def sent_by(self, client_key_id: str) -> tuple[list[SentItem], set[NodeId]]:
+        """All that a caller has stored on the present laptops, and the nodes that could not say what they have.
 
-    def hidden_of(self, client_key_id: str) -> list[RequestHeader]:
+        Of a copy that stays sealed, only the header is known. It counts with no size, and with the longest life.
+        """
+        summaries, silent = await self._survey(SummariesRequest(client_key_id or None, is_brief=True))
+        now = time.time()
+        found = [SentItem(each, 0, now + each.life_seconds) for each in await self.unseal_all()]
+        found += (SentItem(each.header, each.size_bytes, now + each.seconds_left) for each in summaries)
+        own = {each.header.handle: each for each in found if self.rights(each.header, client_key_id) >= DataRights.OWN}
+        return [*own.values()], silent
+
+    def hidden_of(self, client_key_id: str) -> list[SentItem]:
         """What a caller has on this disk under a mesh id that is not known to be this mesh's."""
-        headers = (each.header for each in self._storage.hidden())
-        return [each for each in headers if self.rights(each, client_key_id) >= DataRights.OWN]
+        own = (each for each in self._storage.hidden() if self.rights(each.header, client_key_id) >= DataRights.OWN)
+        return [SentItem(each.header, self._storage.sealed_bytes(each.header.handle), each.expires_at) for each in own]
 
     async def unseal_all(self) -> list[RequestHeader]:
         """Unseal the copies that this node can open, on all nodes. Returns the headers of the others."""
@@ -417,9 +442,15 @@ class DetachedRequests:
 
     async def summaries(self, request: SummariesRequest) -> list[RequestSummary]:
         """Summarise the requests on all nodes. Raises PeerLost if one asked for by id may be at an unreachable node."""
-        return self._own_summaries(request)
+        return (await self._survey(request))[0]
 
-    def _own_summaries(self, request: SummariesRequest) -> list[RequestSummary]:
+    async def _survey(self, request: SummariesRequest) -> tuple[list[RequestSummary], set[NodeId]]:
+        """The result of `summaries`, and the nodes that did not contribute to it."""
+        return [*self._own_summaries(request)], set()
+
+    def _own_summaries(self, request: SummariesRequest) -> Iterator[RequestSummary]:
+        if not (request.request_id or request.after):  # what a list lacks must not stay on the disk
+            self._expire_now()
         ids = [request.request_id] if request.request_id else sorted(each.request_id for each in self.store)
         caller = request.client_key_id, request.laptop_id
         copies = [copy for each in ids if each > request.after and (copy := self.held(each, *caller))]
@@ -427,9 +458,13 @@ class DetachedRequests:
             copy.is_cancelled = True
             self.changed(copy)
             self._ask_origin(copy)
-        return [
+        return (
             self._summary(each, is_brief=request.is_brief) for each in copies if request.is_brief or each.journal.events
-        ]
+        )
+
+    def _expire_now(self) -> None:
+        self._ledger.expire(self._view())
+        self._act()
 
     def _summary(self, copy: RequestCopy, *, is_brief: bool) -> RequestSummary:
         if not copy.journal.is_ended and trio.current_time() > copy.heard_at + _SILENT_SECONDS:
@@ -438,7 +473,10 @@ class DetachedRequests:
         first, last = (b"", b"") if is_brief else (journal.event(0), journal.event(journal.events - 1))
         events = journal.events, first, last
         texts = waits_for[:1024], str(journal.abort or "")[:1024]
-        return RequestSummary(copy.header, copy.version, *events, copy.is_cancelled, *texts, journal.has_result)
+        stored = journal.own_bytes if is_brief else 0, max(0.0, copy.expires_at - time.time())
+        return RequestSummary(
+            copy.header, copy.version, *events, copy.is_cancelled, *texts, journal.has_result, *stored
+        )
 
     async def await_end(self, copy: RequestCopy, seconds: float) -> None:
         """Wait for this node's copy of a request that has ended at its origin."""
@@ -494,6 +532,8 @@ class DetachedRequests:
                 await self.until_saved(copy.request_id)
             if copy.is_evicted:
                 raise PeerLost("this node has no memory for the response", do="ask another node")
+            if copy.is_dropped and copy.header.client_key_id in self._privacy().removed_keys:
+                raise NotFound("this key was removed, and its response was deleted", reason="key_removed")
             if copy.is_dropped:
                 raise NotFound("the response was deleted", reason="deleted")
             if copy.journal.abort:
@@ -521,17 +561,20 @@ class DetachedRequests:
     def _readable(self, copy: RequestCopy, position: int) -> int:
         """The number of events that a client at `position` may read now.
 
-        Where versions of the response may diverge (a fork), this first asks the origin to commit to its own version.
+        They are on this node's disk too, because a restart that lacks an event may generate another. Where versions of
+        the response may diverge (a fork), this first asks the origin to commit to its own version.
         """
         if (fork := copy.journal.fork) and fork.position <= position < copy.events and not copy.wants_fork_closed:
             copy.wants_fork_closed = True
             self.changed(copy)
             self._ask_origin(copy)
+        committed = min(copy.released, self._storage.saved_length(copy))
+        events = copy.journal.events_within(committed)
         if fork := copy.journal.fork:
-            return min(fork.position, copy.events)
-        # Serve no events past a point of possible divergence until a follower knows that this version is being read.
-        # Otherwise that follower would refuse this client after a takeover.
-        return copy.events if copy.journal.fork_closed_at <= copy.released else position
+            return min(fork.position, events)
+        # Serve no events past a point of possible divergence until a follower and the disk know that this version is
+        # being read. Otherwise this client would be refused after a takeover.
+        return events if copy.journal.fork_closed_at <= committed else position
 
     async def cancel(self, copy: RequestCopy) -> None:
         """End a running request, and wait until it has ended. Raises PeerLost if its origin is out of reach."""
@@ -596,6 +639,10 @@ class DetachedRequests:
     def _wake(self, copy: RequestCopy) -> None:
         if (changes := self._changes.pop(copy.request_id, None)) is not None:
             changes.notify()
+
+    def _wake_all(self) -> None:
+        while self._changes:
+            self._changes.popitem()[1].notify()
 
     async def _confirm(self, copy: RequestCopy) -> None:
         """Wait for an update from the origin, which proves that this node's copy is not stale."""

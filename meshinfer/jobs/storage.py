@@ -1,4 +1,4 @@
-"""Where a node keeps replicated requests and files: `CopyStorage` in memory, and `DiskCopyStorage` also on disk."""
+"""Where a node keeps replicated requests and files: `VolatileStorage` in memory, and `DurableStorage` also on disk."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ import trio
 from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import NoRoom, PeerLost, Refused
 from meshinfer.base.ids import SessionId, handle_of
+from meshinfer.jobs.budgets import SenderBudgets
 from meshinfer.jobs.database import BATCHES, RESPONSES, CopyDatabase, DatabaseDamaged
-from meshinfer.jobs.disk import DiskChanges, DiskStore
+from meshinfer.jobs.disk import DiskChanges, EncryptedTable
 from meshinfer.jobs.journal import ValuePart
 from meshinfer.jobs.migration import Migration
 from meshinfer.jobs.ownership import OwnerKeys
-from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, RESPONSE_BYTES, BatchStore, ResponseStore
+from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, BatchTable, ResponseTable
 from meshinfer.jobs.sealing import SavedState, encrypted_part
-from meshinfer.jobs.store import CopyStore, RequestCopy
+from meshinfer.jobs.store import CopyTable, RequestCopy
 from meshinfer.node.records.files import last_mesh_id
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.warning_topics import WarningTopic
@@ -28,26 +29,30 @@ from meshinfer.wire.warning_topics import WarningTopic
 log = logging.getLogger(__name__)
 
 _RETRY_SECONDS = 10.0
-_PACE_SECONDS = 0.25
-"""The least time between two writes of running responses. A crash of their only laptop loses so much of their tokens."""
+_PACE_SECONDS = 0.05
+"""The least time between two writes of running responses. Raising it makes their streams arrive in larger bursts."""
 _WARNING_SECONDS = 24 * 3600.0
 """How long `meshinfer status` warns that the database file was damaged."""
 _UNSAVED = "new responses cannot be saved on this laptop's disk, so a restart may lose them. Free some disk space"
 
 
-class CopyStorage:
+class VolatileStorage:
     """Keeps replicated requests only in memory, so its methods for saving do nothing."""
 
     is_synchronous = False
     """Whether a follower acknowledges only what is on its disk."""
+    is_unreadable = False
+    """Whether this node has a file of copies that it cannot open."""
     noun = "stored responses"
 
-    def __init__(self, store: CopyStore | None = None, owners: OwnerKeys | None = None) -> None:
-        self.store, self.owners = CopyStore() if store is None else store, owners or OwnerKeys()
+    def __init__(self, store: CopyTable | None = None, owners: OwnerKeys | None = None) -> None:
+        self.store, self.owners = CopyTable() if store is None else store, owners or OwnerKeys()
         self.failure: NoRoom | None = None
         """Why the latest changes are not saved."""
         self.on_loss: Callable[[set[bytes]], Sequence[str]] = lambda _digests: ()
         """Called with the digests of damaged data chunks. Drops the requests that use them, and returns their ids."""
+        self.on_write: Callable[[], None] = lambda: None
+        """Called after each attempt to save, when `saved_length` may have risen."""
 
     async def run(self, is_deleted: Callable[[str], bool]) -> None:
         """Save changes until cancelled. `is_deleted` takes a handle."""
@@ -76,6 +81,10 @@ class CopyStorage:
         del wholly
         return self.store.get(request_id) is not None
 
+    def saved_length(self, copy: RequestCopy) -> int:
+        """How much of a journal is as safe as this node can make it at present."""
+        return copy.journal.usable
+
     async def data_of(self, parts: Sequence[ValuePart]) -> list[bytes]:
         """Read the bytes of the data chunks `parts`. Raises PeerLost if one is damaged or deleted."""
         return self.read(parts)
@@ -102,13 +111,29 @@ class CopyStorage:
         del mesh_ids
         return []
 
-    def prune_sealed(self, is_gone: Callable[[SavedState], bool], erased: Callable[[str], set[int]]) -> bool:
-        """Delete expired and `is_gone` sealed copies, and the `erased` results of a handle. Returns whether any remain."""
-        del is_gone, erased
-        return False
+    def sealed_bytes(self, handle: str) -> int:
+        """The size of a sealed copy. Zero if there is none."""
+        del handle
+        return 0
+
+    def is_sealed(self, handle: str) -> bool:
+        return self.sealed_bytes(handle) > 0
+
+    def prune_sealed(
+        self,
+        is_gone: Callable[[SavedState, bool], bool],
+        erased: Callable[[str], set[int]],
+        handles: Iterable[str] | None = None,
+    ) -> list[SavedState]:
+        """Delete the sealed copies that have expired or are gone, and the `erased` results of a handle.
+
+        `is_gone` learns whether the copy is `hidden`. With `handles`, no other copy is looked at. Returns the deleted ones.
+        """
+        del is_gone, erased, handles
+        return []
 
 
-class DiskCopyStorage(CopyStorage):
+class DurableStorage(VolatileStorage):
     """Keeps `BATCHES` or `RESPONSES` in an SQLite file in this node's home. The constructor blocks on disk I/O.
 
     After a restart, a node is not the origin of any copy that it loads. The nodes elect one, as after a failure.
@@ -120,13 +145,13 @@ class DiskCopyStorage(CopyStorage):
         self._migration = Migration(database, owners, last_mesh_id(home))
         rows, mesh_ids = self._migration.load(), this_node.mesh_ids()
         if kind == RESPONSES:
-            self.disk = DiskStore(database, rows, RESPONSE_BYTES, mesh_ids)
-            super().__init__(ResponseStore(self.disk, self._may_write), owners)
+            self.disk = EncryptedTable(database, rows, mesh_ids)
+            super().__init__(ResponseTable(self.disk, self._may_write, SenderBudgets(owners.laptop_id)), owners)
         else:
-            self.disk = BatchStore(database, rows, BATCH_BYTES, mesh_ids)
+            self.disk = BatchTable(database, rows, mesh_ids, BATCH_BYTES)
             super().__init__(self.disk, owners)
             self.is_synchronous, self.noun = True, "files and batches"
-        self.failure = database.refusal
+        self.failure, self.is_unreadable = database.refusal, database.refusal is not None
         self._saving, self._unsaved, self._damages = trio.Lock(), ChangeSignal(), ChangeSignal()
         self._starts_damaged, self._has_missed_part = database.is_damaged, False
         self._is_deleted: Callable[[str], bool] | None = None
@@ -153,14 +178,14 @@ class DiskCopyStorage(CopyStorage):
             nursery.start_soon(self._end_warnings)
             self._report_losses(is_damaged=self._starts_damaged)
             while True:
-                unsaved = self._unsaved.watch()
+                unsaved, begun = self._unsaved.watch(), trio.current_time()
                 with suppress(NoRoom):
                     await self.save()
                 if self.failure and not self._database.refusal:
                     await trio.sleep(_RETRY_SECONDS)
                 else:
-                    await trio.sleep(0 if self.is_synchronous or not unsaved.has_changed else _PACE_SECONDS)
                     await unsaved.changed()
+                    await trio.sleep_until(begun + (0 if self.is_synchronous else _PACE_SECONDS))
 
     def note_change(self, copy: RequestCopy | None = None) -> None:
         if copy is None or self.is_on_disk(copy):
@@ -194,6 +219,8 @@ class DiskCopyStorage(CopyStorage):
                         with suppress(NoRoom):
                             await self._write(self.disk.deletions())
                     raise
+                finally:
+                    self.on_write()
                 if self.failure:
                     self._warn_of_unsaved("")
                 self.failure = self._database.refusal
@@ -215,6 +242,9 @@ class DiskCopyStorage(CopyStorage):
     def is_saved(self, request_id: str, *, wholly: bool = False) -> bool:
         copy = self.store.get(request_id)
         return copy is not None and (not self.is_on_disk(copy) or self.disk.is_saved(copy, wholly=wholly))
+
+    def saved_length(self, copy: RequestCopy) -> int:
+        return self.disk.saved_length(copy) if self.is_on_disk(copy) and not self.failure else copy.journal.usable
 
     async def _write_all(self) -> None:
         if plain := self.disk.disk_pool.unencrypted():
@@ -280,18 +310,30 @@ class DiskCopyStorage(CopyStorage):
         ids = (migrated.get(each.header.handle) or self.owners.unlocked(each.header) for each in self.sealed())
         return self.unseal(filter(None, ids))
 
-    def prune_sealed(self, is_gone: Callable[[SavedState], bool], erased: Callable[[str], set[int]]) -> bool:
-        for handle, sealed in tuple(self.disk.sealed.items()):
-            if time.time() >= sealed.state.expires_at or (
-                is_gone(sealed.state) and not self.disk.is_foreign(sealed.state)
-            ):
+    def sealed_bytes(self, handle: str) -> int:
+        if (sealed := self.disk.sealed.get(handle)) is None:
+            return 0
+        file = self.disk.disk_pool.file
+        return sum(map(len, sealed.segments)) + file.share_of(sealed.state.names & file.parts.keys())
+
+    def prune_sealed(
+        self,
+        is_gone: Callable[[SavedState, bool], bool],
+        erased: Callable[[str], set[int]],
+        handles: Iterable[str] | None = None,
+    ) -> list[SavedState]:
+        deleted = list[SavedState]()
+        for handle in tuple(self.disk.sealed if handles is None else handles):
+            state = self.disk.sealed[handle].state
+            if time.time() >= state.expires_at or is_gone(state, self.disk.is_foreign(state)):
                 self.disk.discard_sealed(handle)
                 self.note_change()
+                deleted.append(state)
                 continue
-            for position in erased(handle) - sealed.state.erased:
+            for position in erased(handle) - state.erased:
                 self.disk.erase_sealed_result(handle, position)
                 self.note_change()
-        return bool(self.disk.sealed)
+        return deleted
 
     # --- damage ---------------------------------------------------------------------------------
 

@@ -21,10 +21,12 @@ from meshinfer.base.ids import SessionId, handle_of
 from meshinfer.jobs import database
 from meshinfer.jobs.journal import value_of
 from meshinfer.jobs.ownership import OwnerKeys
-from meshinfer.jobs.storage import DiskCopyStorage
+from meshinfer.jobs.pages import ChangedPages, PageFile
+from meshinfer.jobs.storage import DurableStorage
 from meshinfer.jobs.store import RequestCopy
 from meshinfer.transport.owner_identity import OwnerIdentity
 from meshinfer.wire.detached import BATCH, JournalVersion, RequestHeader
+from tests.tools.stored_copies import has_rows, is_committed
 
 PAGE = 4096
 ORIGIN_OF_0_8_0 = "12D3KooWDBJi117KCM45YrtVswSHohYLr1m1Vg3JySRxySaFmEKh"
@@ -38,6 +40,7 @@ class FaultyDisk:
     before_statement: Callable[[], None] = lambda: None
     is_full: bool = False
     """Whether no file can grow, including a rollback journal."""
+    syncs: bool = False
 
 
 @pytest.fixture(autouse=True)
@@ -47,6 +50,8 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> FaultyDisk:
     class Connection(sqlite3.Connection):
         def execute(self, *arguments: Any) -> sqlite3.Cursor:
             faults.before_statement()
+            if arguments[0].startswith("PRAGMA synchronous") and not faults.syncs:
+                return self.cursor()
             if faults.is_full and arguments[0] == "BEGIN IMMEDIATE":
                 pages = super().execute("PRAGMA page_count").fetchone()[0]
                 super().execute(f"PRAGMA max_page_count = {max(1, pages)}")
@@ -71,7 +76,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> FaultyDisk:
 
 @dataclass
 class StoredHome:
-    """A `DiskCopyStorage` without an agent."""
+    """A `DurableStorage` without an agent."""
 
     home: Path
     warnings: list[str] = field(default_factory=list[str])
@@ -89,7 +94,7 @@ class StoredHome:
             in_thread=in_thread,
             mesh=SimpleNamespace(warn=lambda _topic, text: self.warnings.append(text)),
         )
-        self.storage = DiskCopyStorage(
+        self.storage = DurableStorage(
             cast("Any", node), OwnerKeys(OwnerIdentity(self.laptop, f"secret of {self.laptop}"))
         )
         self.store, self.storage._is_deleted = self.storage.disk, lambda _: False
@@ -183,6 +188,23 @@ async def test_a_crash_at_each_write_leaves_whole_copies_of_before_or_after_it(t
             assert await restarted.contents() in (before, after)
             assert (restarted.store.lost, restarted.store.database.is_damaged) == ([], False)
         assert await StoredHome(stored.home).contents() == (before := after)
+
+
+def test_a_commit_is_synced_as_a_power_cut_requires(tmp_path: Path, disk: FaultyDisk):
+    disk.syncs = True
+    with database._transaction(tmp_path / "batches" / "batches.sqlite") as connection:
+        settings = [connection.execute(f"PRAGMA {each}").fetchone()[0] for each in ("fullfsync", "journal_mode")]
+        assert (*settings, *connection.execute("SELECT * FROM pragma_synchronous").fetchone()) == (1, b"delete", 3)
+
+
+async def test_the_bytes_of_a_first_write_are_no_copy_until_the_file_has_its_name(tmp_path: Path):
+    (stored := StoredHome(tmp_path / "home")).add("file")
+    crashed, move = tmp_path / "crashed", database.move
+    with mock.patch.object(database, "move", lambda *paths: (shutil.copytree(stored.home, crashed), move(*paths))):
+        await stored.save()
+    assert (has_rows(crashed, "file"), is_committed(crashed, "file")) == (True, False)
+    assert await StoredHome(crashed).contents() == {}
+    assert is_committed(stored.home, "file")
 
 
 @pytest.mark.ci
@@ -289,6 +311,34 @@ async def test_rows_that_sqlite_has_moved_leave_no_bytes(tmp_path: Path):
     assert await StoredHome(tmp_path).contents() == {name: content_of(name) for name in names}
 
 
+@pytest.mark.ci
+async def test_each_write_leaves_no_stray_bytes_for_a_search_of_all_pages(tmp_path: Path, disk: FaultyDisk):
+    stored, rng, names = StoredHome(tmp_path), random.Random(2), list[str]()
+    for turn in range(12):
+        disk.syncs = turn % 4 == 3  # SQLite then divides its journal into segments
+        for name in (f"{'large' * (each == 0)}file {turn} {each}" for each in range(30)):
+            names.append(stored.add(name).request_id)
+        stored.delete(*(names.pop(rng.randrange(len(names))) for _ in range(12)))
+        await stored.storage.save()
+        before = (path := stored.store.database.path).read_bytes()
+        database._zero_gaps(path, ChangedPages())
+        assert path.read_bytes() == before
+
+
+async def test_a_deletion_reads_as_few_pages_among_many_copies(tmp_path: Path):
+    async def pages_read(copies: int) -> int:
+        stored = StoredHome(tmp_path / str(copies))
+        for each in range(copies):
+            stored.add(f"file {each}")
+        await stored.storage.save()
+        stored.delete("file 5")
+        with mock.patch.object(PageFile, "_page", autospec=True, side_effect=PageFile._page) as read:
+            await stored.storage.save()
+        return read.call_count
+
+    assert 0 < await pages_read(600) < 3 * await pages_read(20)
+
+
 async def test_a_full_disk_still_deletes_but_keeps_what_saved_journals_need(tmp_path: Path, disk: FaultyDisk):
     stored = StoredHome(tmp_path)
     stored.add("file")
@@ -383,13 +433,13 @@ async def test_a_sealed_copy_opens_only_with_its_id_and_is_deleted_without_it(tm
 
     gone, erased = handle_of("other"), {handle_of("batch"): {0}}
     with mock.patch("time.time", return_value=0):
-        other.storage.prune_sealed(lambda it: it.header.handle == gone, lambda handle: erased.get(handle, set()))
+        other.storage.prune_sealed(lambda it, _: it.header.handle == gone, lambda handle: erased.get(handle, set()))
     await other.save()
     assert [other.has_bytes_of(each) for each in ("file", "other", "output", "errors")] == [True, False, False, True]
     (other := StoredHome(tmp_path, laptop="other")).storage.unseal(["batch", "other"])
     assert await other.contents() == {"batch": content_of("errors")}
 
-    other.storage.prune_sealed(lambda _: False, lambda _: set())  # by the real clock, the file has expired
+    other.storage.prune_sealed(lambda *_: False, lambda _: set())  # by the real clock, the file has expired
     await other.save()
     assert not stored.has_bytes_of("file")
 

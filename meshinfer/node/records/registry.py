@@ -18,6 +18,7 @@ from pathlib import Path
 
 import trio
 
+from meshinfer.base.change_signal import ChangeSignal
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.ids import ModelId, NodeId, digest_hex
 from meshinfer.base.units import format_bytes
@@ -59,6 +60,7 @@ class ModelRegistry:
 
     def __init__(self, records: Iterable[ModelRecord] = ()) -> None:
         self._by_identity = {each.identity: each for each in records}
+        self.changes = ChangeSignal()
         self.last_used: dict[ModelId, str] = {}
         """The name by which each model was last requested on this node. It is neither stored nor replicated."""
         self.found_namesakes: Mapping[ModelId, ModelId] = {}
@@ -97,6 +99,10 @@ class ModelRegistry:
     def find(self, kind: str, key: str) -> ModelRecord | None:
         return self._by_identity.get(ModelRecord(kind, key).identity)
 
+    def facts[Facts](self, kind: str, key: str, of_type: type[Facts]) -> Facts | None:
+        """A record's content. None if the record is missing, or has no content of this type."""
+        return record.facts if (record := self.find(kind, key)) and isinstance(record.facts, of_type) else None
+
     async def made_elsewhere(self, name: str) -> ModelRecord | None:
         """The record of the user-defined model `name` if another laptop created it, otherwise None."""
         del name
@@ -134,6 +140,7 @@ class ModelRegistry:
     async def _merge(self, records: Iterable[ModelRecord], *, must_persist: bool = False) -> None:
         del must_persist
         self._by_identity |= self._newer(records)
+        self.changes.notify()
 
     def _newer(self, records: Iterable[ModelRecord]) -> dict[tuple[str, str], ModelRecord]:
         return {each.identity: each for each in records if each.replaces(self._by_identity.get(each.identity))}
@@ -148,7 +155,8 @@ class ReplicatedRegistry(ModelRegistry):
         super().__init__(read_records(self._home))
         self._changing = trio.Lock()
         self._by_digest: dict[str, ModelRecord] = {}
-        self._digest = ""
+        self.digest = ""
+        """Of all replicated records."""
         self._announce()
         this_node.transport.serve(RECORDS, self._on_request)
 
@@ -159,7 +167,7 @@ class ReplicatedRegistry(ModelRegistry):
 
         async def fetch(node: NodeId, digest: str) -> None:
             with suppress(MeshinferError):
-                await self._fetch(node)
+                await self.fetch(node)
                 merged.add(digest)
 
         while True:
@@ -218,7 +226,7 @@ class ReplicatedRegistry(ModelRegistry):
         return {
             card.node_id: card.model_records
             for card in self._this_node.mesh.topology().nodes
-            if card.node_id != self._this_node.node_id and card.model_records != self._digest
+            if card.node_id != self._this_node.node_id and card.model_records != self.digest
         }
 
     async def _merge(
@@ -238,15 +246,17 @@ class ReplicatedRegistry(ModelRegistry):
                         raise Refused(what, do="free some disk space, or use another laptop") from error
                     log.warning("%s", what)  # a full disk must not prevent a deletion
                 self._by_identity |= new
+                self.changes.notify()
                 self._announce()
 
     def _announce(self) -> None:
         self._by_digest = {each.digest: each for each in self.records if each.kind != PRIVATE}
         digests = "".join(sorted(self._by_digest))
-        self._digest = digest_hex(digests.encode(), length_bytes=8) if digests else ""
-        self._this_node.announce(model_records=self._digest)
+        self.digest = digest_hex(digests.encode(), length_bytes=8) if digests else ""
+        self._this_node.announce(model_records=self.digest)
 
-    async def _fetch(self, node: NodeId) -> None:
+    async def fetch(self, node: NodeId) -> None:
+        """Merge the records of `node`. Raises MeshinferError if it does not answer."""
         after, timeout_seconds = "", self._this_node.settings.call_timeout_seconds
         while True:
             request = encode(RecordsRequest(tuple(self._by_digest)[:MAX_KNOWN_RECORDS], after))

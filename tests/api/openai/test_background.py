@@ -22,10 +22,11 @@ from meshinfer.base.ids import handle_of, session_id_for
 from meshinfer.base.polling import wait_until
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.jobs.requests import DetachedRequests
-from meshinfer.jobs.store import CopyStore
+from meshinfer.jobs.store import CopyTable
 from tests.api.api_server import ASK, MODEL, Server, running
 from tests.api.images.pictures import data_url
 from tests.tools.backend import FakeBackend, Script
+from tests.tools.stored_copies import responses_in_memory
 
 RESPONSES, CHAT = "/v1/responses", "/v1/chat/completions"
 HELLO: dict[str, Any] = {"model": MODEL, "input": "hello"}
@@ -281,7 +282,8 @@ async def test_a_request_whose_client_never_learns_its_id_is_deleted(tmp_path: P
 
 async def test_memory_is_limited_and_running_responses_come_first(tmp_path: Path):
     backend = FakeBackend(tmp_path)
-    backend.detached = DetachedRequests(CopyStore(limit_bytes=40_000))
+    backend.detached = DetachedRequests(responses_in_memory(tmp_path, 1_200_000))
+    backend.detached.store.limit_bytes = 40_000
     async with running(tmp_path, backend=backend) as server:
         stored = [await create(server, metadata={"note": str(number) * 9000}) for number in range(5)]
         statuses = [(await server.http("GET", f"{RESPONSES}/{each}")).status_code for each in stored]
@@ -299,12 +301,31 @@ async def test_memory_is_limited_and_running_responses_come_first(tmp_path: Path
         backend.script = Script("long " * 80)
         with pytest.raises(openai.APIError, match=r"would exceed|no memory"):
             await events_of(server, await create(server, background=True))
-        assert backend.detached.store.pool.size_bytes < 41_000
+        assert backend.detached.store.pool.size_bytes < 120_000
+
+
+async def test_a_full_laptop_answers_without_storing_and_refuses_only_background_work(tmp_path: Path):
+    backend = FakeBackend(tmp_path)
+    backend.detached = DetachedRequests(responses_in_memory(tmp_path, 500_000))
+    async with running(tmp_path, backend=backend) as server:
+        keys = [(await server.http("POST", "/keys", json={"name": name})).json()["key"] for name in "abcd"]
+        *others, last = ({"authorization": f"Bearer {key}"} for key in keys)
+        stored = [(await create(server, each), each) for each in (*others, {})]
+
+        reply = await server.http("POST", RESPONSES, json={**HELLO, "stream": False}, headers=last)
+        assert (reply.json()["status"], reply.json()["store"]) == ("completed", False)
+        assert "the response is not stored" in reply.headers["x-meshinfer-warning"]
+        assert (await server.http("GET", f"{RESPONSES}/{reply.json()['id']}", headers=last)).status_code == 404
+        assert (
+            await server.http("POST", RESPONSES, json={**HELLO, "background": True}, headers=last)
+        ).status_code == 503
+        for response_id, headers in stored:
+            assert (await server.http("GET", f"{RESPONSES}/{response_id}", headers=headers)).json()["store"] is True
 
 
 async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp_path: Path):
     backend = FakeBackend(tmp_path, script=Script("Paris.", pace=trio.Event()))
-    backend.detached = DetachedRequests(CopyStore(limit_bytes=120_000))
+    backend.detached = DetachedRequests(CopyTable(limit_bytes=120_000))
     async with running(tmp_path, backend=backend) as server:
         key = (await server.http("POST", "/keys", json={"name": "guest"})).json()["key"]
         for headers, size_bytes in (({"authorization": f"Bearer {key}"}, 70_000), ({}, 20_000)):
@@ -313,14 +334,21 @@ async def test_a_guests_large_background_response_leaves_room_for_the_owners(tmp
 
 
 @pytest.mark.ci
-async def test_a_response_is_not_stored_after_the_removal_of_its_key(tmp_path: Path):
+@pytest.mark.parametrize("background", [False, True])
+async def test_removing_a_key_at_another_node_stops_its_response_and_stores_nothing(tmp_path: Path, background: bool):
     async with room(tmp_path) as nodes:
-        origin = nodes.servers[0]
+        origin, other = nodes.servers
         key = (await origin.http("POST", "/keys", json={"name": "guest"})).json()["key"]
-        origin.backend.script = Script("Paris.", pace=(pace := trio.Event()))
+        origin.backend.script = Script("Paris.", pace=trio.Event())
+
+        async def ask() -> None:
+            body = {**HELLO, "stream": True, "background": background}
+            reply = await origin.http("POST", RESPONSES, json=body, headers={"authorization": f"Bearer {key}"})
+            assert ("this key was removed" in reply.text, "key_removed" in reply.text) == (True, True)
+
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(create, origin, {"authorization": f"Bearer {key}"})
+            nursery.start_soon(ask)
             await nodes.cluster.until(lambda: bool(origin.backend.running))
-            await origin.http("DELETE", "/keys/guest")
-            pace.set()
+            await other.http("DELETE", "/keys/guest?delete_data=true")
+        await nodes.cluster.until(lambda: not (origin.backend.running or any(nodes.copies())))
         assert nodes.copies() == [0, 0]
