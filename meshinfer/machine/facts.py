@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib.metadata
 import json
 import logging
+import math
 import os
 import platform
 import shutil
@@ -40,6 +41,7 @@ from meshinfer.system.hardware.nvidia import own_gpu
 from meshinfer.system.host import has_symbol_interposition, has_unified_memory, platform_name
 from meshinfer.system.native.c_runtime import runtime_advice
 from meshinfer.system.native.kernel_compiler import ARITHMETIC
+from meshinfer.system.native.kernel_progress import StartLimit, build_progress
 from meshinfer.system.processes import last_line
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.devices import EngineDevice, main_device
@@ -50,11 +52,11 @@ log = logging.getLogger(__name__)
 ENGINE_ANSWER_SECONDS = 600.0
 """Timeout for the child process that imports MLX and reports on the machine.
 
-The import takes 2 s, or longer from a cold disk or on a busy machine. On Linux without a GPU, the first run also
-compiles the CPU kernels, which takes about a minute on two free cores.
+The import takes 2 s, or longer from a cold disk or on a busy machine. The time in which the CPU kernels compile does
+not count.
 """
 KERNEL_SOURCES = INSTALLED[DEFAULT_ENGINE].kernel_sources
-_NOTICE_SECONDS = 5.0
+_PROGRESS_SECONDS = 1.0
 _KERNEL_RETRY_SECONDS = 600.0
 """How long a failed build of the CPU kernels stays cached.
 
@@ -249,9 +251,10 @@ def _read_cached(cache_file: Path, key: str) -> EngineFacts | None:
 
 
 async def _ask_engine() -> EngineFacts:
+    done = None
     try:
-        async with alongside(lambda _: _log_why_it_takes_long()):
-            done = await run_engine(["accelerator"], ENGINE_ANSWER_SECONDS)
+        async with alongside(_follow_build):
+            done = await run_engine(["accelerator"], math.inf)
     except OSError as error:
         raise MeshinferError(f"the engine cannot be started: {error}", do=_TRY_AGAIN) from error
     if done is None:
@@ -270,10 +273,15 @@ async def _ask_engine() -> EngineFacts:
         raise MeshinferError(f"the report of the engine is invalid ({error})", do=_TRY_AGAIN) from error
 
 
-async def _log_why_it_takes_long() -> None:
-    await trio.sleep(_NOTICE_SECONDS)
-    # The CLI command that started this agent shows lines that begin with "starting:" to the user.
-    log.info("starting: preparing the engine for this machine, once; this can take a minute or two …")
+async def _follow_build(query: trio.CancelScope) -> None:
+    """Log the progress of the CPU kernels, and cancel the engine's `query` at its time limit."""
+    limit, shown = StartLimit(ENGINE_ANSWER_SECONDS), ""
+    while not limit.is_over():
+        if (progress := build_progress()) not in ("", shown):
+            # The CLI command that started this agent shows lines that begin with "starting:" to the user.
+            log.info("starting: %s …", shown := progress)
+        await trio.sleep(_PROGRESS_SECONDS)
+    query.cancel()
 
 
 def _facts_from(answer: dict[str, Any]) -> EngineFacts:

@@ -27,6 +27,7 @@ import psutil
 
 from meshinfer.base.ids import NodeId
 from meshinfer.system.host import is_windows
+from meshinfer.system.native.kernel_progress import StartLimit
 from meshinfer.system.processes import (
     DEVNULL,
     PIPE,
@@ -36,7 +37,7 @@ from meshinfer.system.processes import (
 )
 
 START_SECONDS = 420.0
-"""Time limit for an agent to start. A first start that compiles the CPU kernels can take over 240 s on busy cores."""
+"""Time limit for an agent to start, beside the time in which the CPU kernels compile."""
 STOP_SECONDS = 60.0
 """Time limit for an agent to exit. It may first hand its seats over and finish its clients' responses."""
 LOG_CHARACTERS = 3000
@@ -238,5 +239,7 @@ def _first_line(process: Child[str]) -> str:
     lines: list[str] = []
     reader = threading.Thread(target=lambda: lines.extend(islice(output, 1)), daemon=True)
     reader.start()
-    reader.join(START_SECONDS)
+    limit = StartLimit(START_SECONDS)
+    while reader.is_alive() and not limit.is_over():
+        reader.join(1.0)
     return lines[0] if lines else ""

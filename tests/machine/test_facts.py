@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import importlib.metadata
+import logging
 import os
 import sys
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import trio
 
+from meshinfer.base.nurseries import alongside
+from meshinfer.engine.kernels.build import build_lock
 from meshinfer.machine import facts
 from meshinfer.machine.facts import EngineFacts, engine_facts
+from meshinfer.system.native import kernel_progress
 
 CPU = EngineFacts("CPU", True, None)
 
@@ -47,3 +53,24 @@ async def test_failed_kernels_are_tried_again_at_a_later_start(tmp_path: Path, m
     assert await engine_facts(tmp_path) == failed
     os.utime(tmp_path / "engine.json", (0, 0))
     assert await engine_facts(tmp_path) == CPU
+
+
+@pytest.mark.parametrize("compiles", [False, True])
+async def test_the_time_in_which_the_kernels_compile_does_not_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, compiles: bool
+) -> None:
+    monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path))
+    monkeypatch.setattr(facts, "_PROGRESS_SECONDS", 0)
+    monkeypatch.setattr(kernel_progress, "time", SimpleNamespace(monotonic=count(0, 100).__next__))
+    caplog.set_level(logging.INFO)
+    with build_lock(tmp_path / "kernels"), trio.CancelScope() as query:
+        if compiles:
+            kernel_progress.note_progress("building CPU kernels: 3 of 16 files")
+        async with alongside(lambda _: facts._follow_build(query)):
+            for _ in range(100):
+                await trio.lowlevel.checkpoint()
+    assert (query.cancelled_caught, "starting: building CPU kernels: 3 of 16" in caplog.text) == (
+        not compiles,
+        compiles,
+    )
+    assert kernel_progress.build_progress() == ""

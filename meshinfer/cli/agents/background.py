@@ -31,6 +31,7 @@ from meshinfer.cli.configuration.settings import kinds
 from meshinfer.cli.configuration.settings_file import VARIABLES, chosen_values, settings_of, stored_api_key
 from meshinfer.cli.output.terminal import Steps, err, printable
 from meshinfer.system.files import move
+from meshinfer.system.native.kernel_progress import StartLimit, build_progress
 from meshinfer.system.network.local_network import DETACHED_VARIABLE, depends_on_terminal
 from meshinfer.system.network.sockets import listen
 from meshinfer.system.privacy import touch_private
@@ -43,7 +44,7 @@ from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_
 
 LOG_NAME = "agent.log"
 START_SECONDS = 660.0
-"""Time limit for an agent to start. The first start compiles the CPU kernels, which may take ten minutes."""
+"""Time limit for an agent to start, beside the time in which the CPU kernels compile."""
 DISCOVERY_SECONDS = 5.0
 """How long a command waits for a newly started agent to discover other laptops.
 
@@ -251,7 +252,7 @@ def start_lock(home: Path) -> Generator[None]:
             lock.acquire(timeout=0)
         except filelock.Timeout:
             with err.status("another command is starting the agent …"):
-                lock.acquire(timeout=START_SECONDS)
+                lock.acquire()  # that command has a time limit
     except OSError as error:
         raise BadInput(f"no agent can be started in {home}: {error.strerror or error}") from error
     try:
@@ -262,15 +263,15 @@ def start_lock(home: Path) -> Generator[None]:
 
 def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
     """Wait for a starting agent and return its URL. None if no agent is starting, or if it exits first."""
-    deadline = time.monotonic() + START_SECONDS
+    limit = StartLimit(START_SECONDS)
     with Steps() as steps:
         while (url := api_of(home)) is None and ((process is not None and process.poll() is None) or agent_runs(home)):
-            if time.monotonic() > deadline:
+            if limit.is_over():
                 raise DeadlineExceeded(
                     f"the agent has not started within {START_SECONDS:.0f} s", do=f"see its log: {home / LOG_NAME}"
                 )
             begun = re.findall(r"starting: .*", _log(home)) if process else []
-            steps.tell(begun[-1] if begun else "starting the agent …")
+            steps.tell(begun[-1] if begun else build_progress() or "starting the agent …")
             time.sleep(_POLL_SECONDS)
     return url
 
@@ -287,7 +288,7 @@ def _start(home: Path, environment: Mapping[str, str], earlier_port: int | None 
     paths = {
         name: str(Path(text).expanduser().absolute()) for name in _PATH_VARIABLES if (text := environment.get(name))
     }
-    own = {"MESHINFER_HOME": str(home), "FORCE_COLOR": "0", DETACHED_VARIABLE: "1"}
+    own = {"MESHINFER_HOME": str(home), "FORCE_COLOR": "", DETACHED_VARIABLE: "1"}
     log = home / LOG_NAME
     try:
         _keep_earlier(log)
@@ -384,12 +385,12 @@ def _is_running(process: psutil.Process) -> bool:
 
 def await_service(manager: ServiceManager, home: Path) -> str:
     """The URL of the agent that the service is starting. Raises MeshinferError if it does not start."""
-    deadline = time.monotonic() + START_SECONDS
+    limit = StartLimit(START_SECONDS)
     while (url := api_of(home)) is None:
         time.sleep(_SERVICE_POLL_SECONDS)
         if not manager.runs():
             raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
-        if time.monotonic() > deadline:
+        if limit.is_over():
             raise DeadlineExceeded(
                 f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
             )

@@ -35,6 +35,7 @@ from meshinfer.system.hardware.cpu import cpu_info, processor_flags
 from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.host import is_linux
 from meshinfer.system.native.kernel_compiler import ARITHMETIC, FLAGS, find_compiler, sources_digest
+from meshinfer.system.native.kernel_progress import note_progress
 
 HERE = _SOURCES = Path(__file__).parent
 UNITS = sorted(
@@ -109,18 +110,23 @@ def build_library(tell: Callable[[str], None] = lambda _: None) -> Path:
         raise CannotBuild(f"there are no kernels for {platform.machine()} processors of this kind")
     if (built := built_library()) is not None:
         return built  # Return without taking the build lock, which another meshinfer version may be holding.
+
+    def report(text: str) -> None:
+        note_progress(text)
+        tell(text)
+
     builds = (
         LevelBuild(
             each.level,
             each.path,
             (each.compiled, each.shared),
-            lambda compiler, output, target=each: compile_library(compiler, target, output, tell),
+            lambda compiler, output, target=each: compile_library(compiler, target, output, report),
             partial(_install, each),
         )
         for each in possible
     )
     with build_lock(possible[0].path.parent):
-        built = built_library() or install_first_working(builds, find_compiler(), tell)
+        built = built_library() or install_first_working(builds, find_compiler(), report)
     if built is None:
         raise CannotBuild("there is no C++ compiler to build the CPU kernels; install g++ and start again")
     return built
