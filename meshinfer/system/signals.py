@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -32,6 +32,8 @@ WAITS_IGNORE_INTERRUPTS = sys.platform == "win32"
 
 `time.sleep` is always interruptible.
 """
+HAS_RESTART_REQUESTS = sys.platform != "win32"
+"""Windows needs none, because an update there ends the agent before it replaces a library."""
 
 _ILLEGAL_INSTRUCTION = 0xC000001D
 _NTSTATUS = {
@@ -161,16 +163,19 @@ def guaranteed_cleanup(clean_up: Callable[[], None]) -> Generator[None]:
             signal.signal(number, handler)
 
 
-async def handle_ending_signals(callback: Callable[[], None]) -> None:
-    """Call `callback` at each Ctrl-C, SIGTERM or SIGHUP until cancelled. After that, Ctrl-C ends the process at once."""
+async def handle_ending_signals(callback: Callable[[], None], later: Callable[[], None] = lambda: None) -> None:
+    """Call `callback` at each Ctrl-C, SIGTERM or SIGHUP until cancelled.
+
+    After that, Ctrl-C ends the process at once, and the others call `later` from a signal handler.
+    """
     import trio
 
     # SIGHUP stays ignored under `nohup`.
     ending = [number for number in _ENDING if number not in _HANGUP or signal.getsignal(number) != signal.SIG_IGN]
-    # Install no-op handlers, which trio restores when the receiver closes. A later SIGTERM (a second `meshinfer leave`)
+    # Install the handlers that trio restores when the receiver closes. A later SIGTERM (a second `meshinfer leave`)
     # or SIGHUP (a closed terminal) then cannot interrupt the shutdown.
     for number in set(ending) - {signal.SIGINT}:
-        signal.signal(number, lambda _number, _frame: None)
+        signal.signal(number, lambda _number, _frame: later())
     try:
         with trio.open_signal_receiver(*ending) as signals:
             _listen()
@@ -179,6 +184,24 @@ async def handle_ending_signals(callback: Callable[[], None]) -> None:
     finally:
         # Exit directly on Ctrl-C, because a library might catch a KeyboardInterrupt.
         signal.signal(signal.SIGINT, lambda _number, _frame: os._exit(INTERRUPTED_EXIT_CODE))
+
+
+def ask_to_restart(pid: int) -> None:
+    """Send the request that `handle_restart_requests` serves. It kills any other process."""
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGUSR1)
+
+
+async def handle_restart_requests(serve: Callable[[], Awaitable[None]]) -> None:
+    """Call `serve` for the requests of `ask_to_restart` until cancelled. Later ones are ignored."""
+    import trio
+
+    if sys.platform != "win32":
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        with trio.open_signal_receiver(signal.SIGUSR1) as requests:
+            async for _ in requests:
+                await serve()
 
 
 def kill_trees(*processes: Child[Any]) -> None:

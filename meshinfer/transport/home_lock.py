@@ -7,6 +7,7 @@ The main files in the home:
     agent.api    the URL of its API, for commands about this home
     agent.models the directory of its models, which `up --models-dir` may have chosen
     agent.build  the code that it runs, so that commands notice an update
+    agent.restarts  its process id, if it restarts itself on request
 
 Only the lock proves that an agent runs: a killed agent leaves the other files behind.
 """
@@ -36,7 +37,7 @@ LAST_PORT = "agent.port"
 """The name of the file in the home that records the agent's most recent port."""
 
 _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
-_BUILD, _LOOPBACK_API = "agent.build", "agent.loopback"
+_BUILD, _LOOPBACK_API, _RESTARTS = "agent.build", "agent.loopback", "agent.restarts"
 
 _homes: dict[str, Path] = {}
 """Maps each API URL that this process has looked up with `api_of` to its agent's home directory."""
@@ -72,7 +73,7 @@ def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
         _write_status(home / _PID, str(os.getpid()))
         yield
     finally:
-        for note in (_PID, _API, _LOOPBACK_API, _MODELS, _BUILD):
+        for note in (_PID, _API, _LOOPBACK_API, _MODELS, _BUILD, _RESTARTS):
             _forget(home / note)
         lock.release()
 
@@ -178,6 +179,16 @@ def build_of(home: Path) -> InstalledBuild | None:
         if noted["pid"] == pid:
             return InstalledBuild(*(str(noted[each.name]) for each in fields(InstalledBuild)))
     return None
+
+
+def note_self_restart(home: Path) -> None:
+    """Record that this process, the agent of `home`, serves requests to restart."""
+    _write_status(home / _RESTARTS, str(os.getpid()))
+
+
+def restarts_itself(home: Path) -> bool:
+    """Whether the agent in `home` serves requests to restart."""
+    return _pid(home / _RESTARTS) == str(pid_of(home))
 
 
 def last_port(home: Path) -> int:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
@@ -35,7 +36,7 @@ from meshinfer.system.native.kernel_progress import StartLimit, build_progress
 from meshinfer.system.network.local_network import DETACHED_VARIABLE, depends_on_terminal
 from meshinfer.system.network.sockets import listen
 from meshinfer.system.privacy import touch_private
-from meshinfer.system.processes import Child, module_command, start_child
+from meshinfer.system.processes import Child, module_command, run_tool, start_child
 from meshinfer.system.services import ServiceManager, service_manager
 from meshinfer.system.signals import ask_to_end, kill_command
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
@@ -53,10 +54,15 @@ They may have the model, or the memory to run it. A higher value delays the firs
 LEAVE_SECONDS = 60.0
 """How long `end_agent` waits for the agent to exit. Handing over layers and finishing responses takes up to 45 s."""
 LOOK_SECONDS = 0.1
+QUIET_SECONDS = 6.0
+"""How long the mesh must stay idle before a restart, since other laptops' activity is reported up to this late."""
 
 _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
-_SERVICE_POLL_SECONDS = 0.5
+_SERVICE_POLL_SECONDS = _IDLE_POLL_SECONDS = 0.5
+_TRIAL_SECONDS = 300.0
+_TRIAL = "import meshinfer.agent.main, meshinfer.cli.app, meshinfer.base.build as it; print(it.build_version())"
+"""An agent runs this in the release that replaces it, so these names must stay."""
 _PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
 _WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
 _PATH_VARIABLES = (
@@ -161,26 +167,49 @@ def service_of(home: Path) -> ServiceManager | None:
     if not runs_in_background(home) and (arguments := _arguments_of(home)):
         with suppress(MeshinferError):  # this user has no service manager
             manager = service_manager()
-            if manager.command()[1:] == arguments and manager.runs():
+            own = manager.command()[1:]  # an agent that has restarted itself may have added its port
+            if own and own == arguments[: len(own)] and manager.runs():
                 return manager
     return None
 
 
-def restart_agent(home: Path, *, keeps_port: bool = False) -> str:
+def require_start(home: Path, python: str, environment: Mapping[str, str], build: str = "") -> str:
+    """Check that `python` could start an agent, before a working one is ended for it. Returns that agent's build.
+
+    Raises:
+        MeshinferError: the settings are invalid, the build is not `build`, or a package is missing, as after `git pull`.
+    """
+    settings_of(home)
+    try:
+        done = run_tool([python, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env={**environment, "NO_COLOR": "1"}, cwd=home)
+        lines = (done.stderr if done.returncode else done.stdout).strip().splitlines() or ["no message"]
+    except OSError as error:
+        raise Refused(f"{python} does not run ({error}), so the agent goes on", do="install meshinfer again") from error
+    if done.returncode:
+        what = f"this installation cannot start an agent ({lines[-1][:300]}), so the present one goes on"
+        raise Refused(what, do="complete the installation with `meshinfer update`")
+    if build and lines[-1] != build:
+        raise Refused(f"the agent would start with {lines[-1]}", do="end it, and start it with this installation")
+    return lines[-1]
+
+
+def restart_agent(home: Path, *, keeps_port: bool = False, build: str = "") -> str:
     """Stop the background agent or the service gracefully and restart it, with the same environment.
 
-    Returns its URL.
+    Returns its URL. For `build` and the errors, see `require_start`.
 
     With `keeps_port`, a background agent whose API port was chosen automatically keeps that port.
     """
-    settings_of(home)  # validate the settings before stopping the running agent
     with start_lock(home):
         if service := service_of(home):
             with err.status("restarting the service …"):
+                require_start(home, service.command()[0], environment_of(home), build)
                 service.restart()
                 return await_service(service, home)
         environment, port = restart_environment(home), urlsplit(api_of(home) or "").port
         if agent_runs(home):
+            with err.status("checking the installation …"):
+                require_start(home, sys.executable, environment, build)
             end_agent(home)
         return _start(home, environment, port if keeps_port else None)
 
@@ -228,6 +257,16 @@ def is_busy(home: Path) -> bool:
         return True
 
 
+def stays_idle(home: Path, seconds: float) -> bool:
+    """Whether the agent is not busy at any time in the next `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not is_busy(home):
+        if time.monotonic() >= deadline:
+            return True
+        time.sleep(_IDLE_POLL_SECONDS)
+    return False
+
+
 def api_key_of(home: Path) -> str:
     """The API key that the home's agent requires, or ""."""
     given = re.findall(r"\0(?:--api-key[=\0]|--set[=\0]api[-_]key=)([^\0]*)", "\0".join(_arguments_of(home)))
@@ -237,6 +276,8 @@ def api_key_of(home: Path) -> str:
 
 def make_way(home: Path) -> None:
     """Stop the background agent, if any, so that an agent with the user's own options can use the home."""
+    if runs_in_background(home) or service_of(home):  # `service install` restarts the latter
+        require_start(home, sys.executable, os.environ)
     if runs_in_background(home):
         err.print("Taking over from the agent that runs in the background.", style="dim")
         end_agent(home)
@@ -363,7 +404,7 @@ def end_agent(place: Path) -> None:
         ) from error
     deadline = time.monotonic() + LEAVE_SECONDS
     with err.status("leaving: moving layers to other nodes, finishing responses …"):
-        while _is_running(agent):
+        while is_running(agent):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
                     f"the agent (process {pid}) has not ended after {LEAVE_SECONDS:.0f} s",
@@ -372,7 +413,7 @@ def end_agent(place: Path) -> None:
             time.sleep(LOOK_SECONDS)
 
 
-def _is_running(process: psutil.Process) -> bool:
+def is_running(process: psutil.Process) -> bool:
     """Whether the process still exists. Zombies do not count.
 
     The lock on the home is not a reliable sign: it is released before the process has freed its memory.

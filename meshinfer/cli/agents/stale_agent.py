@@ -2,17 +2,19 @@
 
 A restart needs all of these:
 
-- The agent is this user's, and runs in the background or as the service.
+- The agent is this user's.
 - This installation supersedes the agent's, so two installations never keep restarting each other's agent.
 - The new agent would run this code, and its libraries load.
 - The mesh is idle.
+
+An idle agent in the background or of the service is restarted from here. One that is busy, or runs in a terminal, is
+asked to restart itself (`self_restart.py`).
 """
 
 from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -20,26 +22,16 @@ from pathlib import Path
 import psutil
 
 from meshinfer.base.build import InstalledBuild, build_version
-from meshinfer.base.errors import MeshinferError, Refused
+from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents import background
-from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.output.terminal import err, warn_of_cause, with_home
-from meshinfer.system.processes import DEVNULL, has_ended, start_child
 from meshinfer.system.services import service_manager
-from meshinfer.transport.home_lock import api_of, build_of, pid_of
+from meshinfer.system.signals import ask_to_restart
+from meshinfer.transport.home_lock import api_of, build_of, pid_of, restarts_itself
 
-_QUIET_SECONDS = 6.0
-"""How long the mesh must stay idle before a restart, since other laptops' activity is reported up to this late."""
-_POLL_SECONDS = 0.5
-_TRIAL_SECONDS = 120.0
-_TRIAL = """import sys
-from meshinfer.base.build import build_version
-if build_version() != sys.argv[1]: sys.exit(1)
-import meshinfer.agent.main"""
-_BUSY = (
-    "It may be serving a request or a pull. The next command restarts it once it is idle, `meshinfer restart` at once."
-)
+_POLL_SECONDS = 0.2
+_BUSY = "It may be serving a request or a pull. {} once it is idle."
 
 
 def update_agent(home: Path, *, takes_over: bool = False) -> None:
@@ -54,24 +46,60 @@ def update_agent(home: Path, *, takes_over: bool = False) -> None:
     home = home.absolute()
     if takes_over:
         _take_over_service(home)
-    if not _stale_builds(home):
+    if not stale_builds(home):
         return
     with background.start_lock(home):
-        if not (builds := _stale_builds(home)):  # another command restarted the agent meanwhile
+        if not (builds := stale_builds(home)):  # another command restarted the agent meanwhile
             return
         running, installed = builds
         difference = _difference(running.version, installed.version)
-        if remedy := _obstacle(home, running, installed, takes_over):
-            warn_of_cause(with_home(f"{difference} {remedy}", home))
-            return
         had_others = _has_others(home)
-        if not _stays_idle(home, _QUIET_SECONDS if had_others else 0.0):
-            warn_of_cause(with_home(f"{difference} {_BUSY}", home))
-            return
-        err.print(f"{difference} Restarting it.", style="dim", soft_wrap=True)
-        url = background.restart_agent(home, keeps_port=True)
-        if had_others:  # wait for the other nodes, or the command would miss their models
+        try:
+            remedy = _obstacle(home, running, installed, takes_over) or _restart(home, running, installed, had_others)
+        except (BadInput, Refused) as error:
+            remedy = f"It cannot be restarted: {error}"
+        if remedy:
+            warn_of_cause(with_home(f"{difference} {remedy}", home))
+        elif had_others and (url := api_of(home)):  # wait for the other nodes, or the command would miss their models
             background.await_others(url, background.api_key_of(home))
+
+
+def _restart(home: Path, running: InstalledBuild, installed: InstalledBuild, has_others: bool) -> str:
+    """Restart the agent. If that does not happen now, return when it does, or what the user must do."""
+    is_managed = background.runs_in_background(home) or background.service_of(home)
+    can_ask = restarts_itself(home) and running.environment == installed.environment
+    if not (is_managed or can_ask):
+        return "To restart it, press Ctrl-C in its terminal and repeat `meshinfer up`."
+    with err.status("checking that the agent is idle …"):
+        is_idle = background.stays_idle(home, background.QUIET_SECONDS if has_others and is_managed else 0.0)
+    if not (is_idle or can_ask):
+        return _BUSY.format("The next command restarts it")
+    if is_idle:
+        err.print(f"{_difference(running.version, installed.version)} Restarting it.", style="dim", soft_wrap=True)
+        if is_managed:
+            background.restart_agent(home, keeps_port=True, build=installed.version)
+            return ""
+    if is_idle or running.package != installed.package:
+        background.require_start(home, sys.executable, background.environment_of(home), installed.version)
+    if pid := pid_of(home):
+        agent = psutil.Process(pid)
+        ask_to_restart(pid)
+        if is_idle and _has_restarted(home, agent, running):
+            return ""
+    return _BUSY.format("It restarts by itself")
+
+
+def _has_restarted(home: Path, agent: psutil.Process, earlier: InstalledBuild) -> bool:
+    """Wait for an agent that restarts itself. False if it has become busy instead."""
+    deadline = time.monotonic() + background.LEAVE_SECONDS
+    with err.status("restarting the agent …"):
+        while build_of(home) == earlier and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+        while not api_of(home):
+            if not background.is_running(agent):
+                raise MeshinferError("the agent has ended", do="see its terminal, and repeat `meshinfer up`")
+            time.sleep(_POLL_SECONDS)
+    return build_of(home) != earlier
 
 
 def running_version(url: str, api_key: str) -> str:
@@ -101,7 +129,7 @@ def _take_over_service(home: Path) -> None:
         service.change_command([sys.executable, *command[1:]])
 
 
-def _stale_builds(home: Path) -> tuple[InstalledBuild, InstalledBuild] | None:
+def stale_builds(home: Path) -> tuple[InstalledBuild, InstalledBuild] | None:
     """Return the running agent's build and this command's build if they differ, and None otherwise."""
     if not api_of(home) or (running := build_of(home)) is None:
         return None
@@ -119,23 +147,13 @@ def _obstacle(home: Path, running: InstalledBuild, installed: InstalledBuild, ta
     """Why this command must not restart the agent, and the remedy; empty if it may."""
     if not _is_this_users(home):
         return "Restart it as the user who started it."
-    service = background.service_of(home)
-    if service is None and not background.runs_in_background(home):
-        return "To restart it, press Ctrl-C in its terminal and repeat `meshinfer up`."
-    switch = "repeat `meshinfer service install` with its options" if service else "run `meshinfer restart`"
-    if not takes_over and not installed.supersedes(running):
-        return f"It belongs to the installation in {running.package}. To restart it with this one, {switch}."
-    try:
-        settings_of(home)
-    except MeshinferError as error:
-        return f"It cannot be restarted: {error}"
-    if background.is_busy(home):
-        return _BUSY
-    python = service.command()[0] if service else sys.executable
-    environment = background.environment_of(home) if service else background.restart_environment(home)
-    if not _would_run(python, environment, home, installed.version):
-        return f"{python} cannot restart it with this version. Complete the installation, then {switch}."
-    return ""
+    if takes_over or installed.supersedes(running):
+        return ""
+    if background.service_of(home):
+        switch = "repeat `meshinfer service install` with its options"
+    else:
+        switch = "run `meshinfer restart`" if background.runs_in_background(home) else "end it and run `meshinfer up`"
+    return f"It belongs to the installation in {running.package}. To restart it with this one, {switch}."
 
 
 def _is_this_users(home: Path) -> bool:
@@ -147,34 +165,8 @@ def _is_this_users(home: Path) -> bool:
         return False
 
 
-def _would_run(python: str, environment: Mapping[str, str], home: Path, version: str) -> bool:
-    """Whether the interpreter `python` finds the build `version` and can import its agent.
-
-    The import can fail after a `git pull` without a reinstall, because a new dependency may be missing.
-    """
-    command = [python, "-P", "-c", _TRIAL, version]
-    try:
-        trial, _ = start_child(command, env=environment, cwd=home, stdout=DEVNULL, stderr=DEVNULL)
-    except OSError:
-        return False
-    with err.status("checking the new version …"):
-        if not has_ended(trial, _TRIAL_SECONDS):
-            trial.kill()
-    return trial.wait() == 0
-
-
 def _has_others(home: Path) -> bool:
     try:
         return len(get(api_of(home) or "", background.api_key_of(home), "/topology")["nodes"]) > 1
     except MeshinferError:
         return True
-
-
-def _stays_idle(home: Path, seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
-    with err.status("checking that the agent is idle …"):
-        while not background.is_busy(home):
-            if time.monotonic() >= deadline:
-                return True
-            time.sleep(_POLL_SECONDS)
-    return False

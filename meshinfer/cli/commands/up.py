@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import faulthandler
 import gc
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 import typer
 
@@ -29,8 +30,8 @@ from meshinfer.cli.configuration.settings_file import store
 from meshinfer.cli.output.terminal import Steps, err, warn, with_home
 from meshinfer.config import Settings
 from meshinfer.models.formats.extras import LLAMA, install_command, installed_extras
-from meshinfer.system.signals import INTERRUPTED_EXIT_CODE, handle_ending_signals, on_short_notice
-from meshinfer.transport.home_lock import agent_runs
+from meshinfer.system.signals import HAS_RESTART_REQUESTS, INTERRUPTED_EXIT_CODE, handle_ending_signals, on_short_notice
+from meshinfer.transport.home_lock import agent_runs, note_self_restart
 
 if TYPE_CHECKING:
     import trio
@@ -121,14 +122,19 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
 
         from meshinfer.agent.main import run_agent
         from meshinfer.api.admin.notices import News
+        from meshinfer.cli.agents.self_restart import SelfRestart
 
-    news, first_model = News(), FirstModel()
+    news, first_model, restart, port = News(), FirstModel(), SelfRestart(settings.home.absolute()), None
+    may_restart = HAS_RESTART_REQUESTS and not with_stdin  # otherwise it belongs to a program
     # Model suggestions need the planner, which would stall the event loop.
     suggesting = ThreadPoolExecutor(1, "suggestion")
 
     def show(started: Started) -> None:
-        nonlocal news
+        nonlocal news, port
         steps.stop()
+        port = urlsplit(started.api_url).port
+        if may_restart:
+            note_self_restart(settings.home)
         news = News()  # reset, so that this node's previous id is not announced as a peer that left
         news.own = started.node_id
         show_started(started, settings, as_json=as_json)
@@ -147,7 +153,9 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
     async def run() -> None:
         async with trio.open_nursery() as nursery:
             patience = _patience_until_short_notice(nursery.cancel_scope)
-            nursery.start_soon(_cancel_on_signal, nursery.cancel_scope)
+            nursery.start_soon(_cancel_on_signal, nursery.cancel_scope, restart.cancel)
+            if may_restart:
+                nursery.start_soon(restart.run, partial(_leave, nursery.cancel_scope))
             if with_stdin:
                 nursery.start_soon(_cancel_at_end_of_stdin, nursery.cancel_scope)
             await run_agent(
@@ -168,6 +176,8 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
         raise (only_error_in(group) or group) from group
     finally:
         faulthandler.cancel_dump_traceback_later()
+    if restart.is_due:
+        restart.replace_process(*(() if settings.api_port else ("--api-port", str(port))))
 
 
 def _patience_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
@@ -192,17 +202,18 @@ def _patience_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
     return patience
 
 
-async def _cancel_on_signal(scope: trio.CancelScope) -> None:
+async def _cancel_on_signal(scope: trio.CancelScope, on_each: Callable[[], None]) -> None:
     """Cancel the agent at the first signal. After that, Ctrl-C ends the process at once."""
 
     def leave() -> None:
+        on_each()
         # Skip the message if already leaving: writing to a closing Windows console can block.
         if not scope.cancel_called:
             with suppress(OSError):  # the terminal may be closed
                 err.print("leaving …", style="dim")
         _leave(scope)
 
-    await handle_ending_signals(leave)
+    await handle_ending_signals(leave, on_each)
 
 
 async def _cancel_at_end_of_stdin(scope: trio.CancelScope) -> None:

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.build import build_version
-from meshinfer.cli.agents.background import end_agent, environment_of, is_busy
+from meshinfer.cli.agents.background import end_agent, environment_of, runs_in_background
 from meshinfer.system.agent_process import ending, start
-from meshinfer.transport.home_lock import agent_runs, api_of, last_port, pid_of
+from meshinfer.transport.home_lock import agent_runs, api_of, build_of, last_port, pid_of
 from tests.e2e.mesh import HTTP, MODEL, PLACE_SECONDS, get, wait_until
 from tests.releases.code import BUNDLED, LAST_RELEASE, ROOT, archive_of_release
 from tests.tools.small_model import link_store
@@ -40,14 +40,16 @@ def home(tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch) -> 
         end_agent(home)
 
 
-def run(code: Path, module: str, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run a module of the installation in `code`."""
-    path = {"PYTHONPATH": f"{code}{os.pathsep}{os.environ['PYTHONPATH']}", "PYTHONDONTWRITEBYTECODE": ""}
+def run(
+    source: Path, module: str, *arguments: str, code: int = 0, **variables: str
+) -> subprocess.CompletedProcess[str]:
+    """Run a module of the installation in `source`."""
+    path = {"PYTHONPATH": f"{source}{os.pathsep}{os.environ['PYTHONPATH']}", "PYTHONDONTWRITEBYTECODE": ""}
     command = [sys.executable, "-P", "-m", module, *arguments]
     done = subprocess.run(
         command, env=os.environ | path | variables, capture_output=True, encoding="utf-8", check=False
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == code, done.stderr
     return done
 
 
@@ -72,27 +74,33 @@ def answering(url: str | None) -> Generator[None]:
 
 
 @pytest.mark.ci
-def test_a_command_restarts_its_own_agent_once_that_is_idle(home: Path, tmp_path: Path) -> None:
+def test_a_busy_agent_restarts_by_itself_and_never_for_a_broken_build(home: Path, tmp_path: Path) -> None:
     package = shutil.copytree(ROOT / "meshinfer", tmp_path / "code" / "meshinfer")
     run(package.parent, "meshinfer.cli", "restart", MESHINFER_API_KEY="s3cret", HF_HUB_OFFLINE="1")
     pid, url = pid_of(home), api_of(home)
     (package / "update.py").touch()
 
     with answering(url):
-        assert "once it is idle" in notice(package.parent)
-    assert pid_of(home) == pid
+        assert "restarts by itself once it is idle" in notice(package.parent)
+        assert versions(home) == [build_version()]
 
-    wait_until(lambda: not is_busy(home), PLACE_SECONDS, "the response has ended")
-    assert "Restarting it" in notice(package.parent)
+    wait_until(lambda: api_of(home) and build_of(home).version != build_version(), PLACE_SECONDS, "it has restarted")
+    assert (pid_of(home), runs_in_background(home)) == (pid, True)
     assert (api_of(home), versions(home)) == (url, [build_version(package)])
     assert HTTP.get(f"{url}/topology").status_code == 401
     assert environment_of(home)["HF_HUB_OFFLINE"] == "1"
 
-    pid = pid_of(home)
     assert "belongs to the installation in" in notice(ROOT)
     (package / "agent" / "main.py").write_text("import a_new_library")
-    assert "Complete the installation" in notice(package.parent)
+    assert "No module named 'a_new_library'" in notice(package.parent)
+    for command in ("restart", "up"):
+        assert "`meshinfer update`" in run(package.parent, "meshinfer.cli", command, code=1).stderr
     assert pid_of(home) == pid
+
+    shutil.copy(ROOT / "meshinfer" / "agent" / "main.py", package / "agent")
+    (package / "update.py").unlink()
+    assert "Restarting it" in notice(package.parent)
+    assert (api_of(home), versions(home)) == (url, [build_version()])
 
 
 @pytest.mark.slow
