@@ -6,7 +6,7 @@ steps' output and exit codes, must not change.
     restore LIB   installs the extras of a replaced environment, whose `lib` directory is LIB
     gpu           adds a prebuilt llama.cpp if this machine has an AMD, Intel or NVIDIA GPU
     engines LIB   renews MLX's CUDA build and the extras, in an updated copy of the environment whose `lib` is LIB
-    try           starts an agent in an empty home
+    try           generates tokens with each engine, in an empty home
     kernels       compiles the CPU kernels of an installed llama.cpp, and downloads nothing
     running       exits with 0 if the agent runs
     apply         restarts an outdated agent if it is idle, or prints how to restart it
@@ -105,9 +105,9 @@ def main(arguments: list[str]) -> None:
             case ["engines", lib]:
                 _renew_engines(home, lib)
             case ["try"]:
-                from meshinfer.cli.agents.trial_start import try_agent
+                from meshinfer.cli.agents.trial_start import try_release
 
-                try_agent(home)
+                try_release(home)
             case ["kernels"]:
                 from meshinfer.cli.engine.kernels import provide_kernels
 

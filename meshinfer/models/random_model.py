@@ -67,6 +67,35 @@ def write_random_model(directory: Path, shape: LlamaShape) -> Path:
     return directory
 
 
+def write_random_gguf(file: Path, shape: LlamaShape) -> Path:
+    """Write a GGUF file with float32 weights and a vocabulary of bytes, for llama.cpp. Its name gets the suffix."""
+    import gguf  # noqa: PLC0415 - slow to import
+
+    writer = gguf.GGUFWriter(file := file.with_suffix(".gguf"), "llama")
+    sizes = {"block_count": shape.layers, "embedding_length": shape.hidden, "feed_forward_length": shape.inner}
+    sizes |= {"attention.head_count": shape.heads, "attention.head_count_kv": shape.kv_heads, "context_length": 4096}
+    for key, size in sizes.items():
+        writer.add_uint32(f"{writer.arch}.{key}", size)
+    writer.add_layer_norm_rms_eps(1e-5)
+    tokens = {"<unk>": gguf.TokenType.UNKNOWN} | dict.fromkeys(("<s>", "</s>"), gguf.TokenType.CONTROL)
+    tokens |= {f"<0x{byte:02X}>": gguf.TokenType.BYTE for byte in range(256)}
+    tokens |= {f"w{token}": gguf.TokenType.NORMAL for token in range(len(tokens), shape.vocabulary)}
+    writer.add_tokenizer_model("llama")
+    writer.add_token_list([*tokens])
+    writer.add_token_types([*tokens.values()])
+    writer.add_token_scores([0.0] * len(tokens))
+    names, dice = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, shape.layers), np.random.default_rng(0)
+    for name, (dtype, size) in llama_layout(*astuple(shape))[1].items():
+        if name.endswith(".weight"):
+            values = dice.normal(0, 0.1, (size[0], 8 * size[1])) if dtype == "U32" else np.ones(size)
+            writer.add_tensor(str(names.get_name(name, (".weight",))), values.astype(np.float32))
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return file
+
+
 def token_ids(text: str) -> list[int]:
     """Parse the token ids from a response of the random model, whose words have the form `w17`."""
     return [int(digits) for digits in text.split("w")[1:]]

@@ -6,27 +6,40 @@ import os
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.cli.agent_client import get
+from meshinfer.cli.agent_client import post_and_wait
 from meshinfer.cli.configuration.settings_file import settings_of
-from meshinfer.cli.output.terminal import err
+from meshinfer.config import Settings
+from meshinfer.models.formats.extras import installed_extras
+from meshinfer.models.pull import pull
+from meshinfer.models.random_model import LlamaShape, write_random_gguf, write_random_model
+from meshinfer.models.store import ModelStore
 from meshinfer.system.agent_process import AgentProcessError, ending, start
 from meshinfer.system.files import temporary_directory
 from meshinfer.system.processes import without_secrets
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES
 
-_ALONE = ("--no-discovery", "--loopback", "--set", "listen_host=127.0.0.1", "--leave-at-battery", "0", "--gpus", "none")
+_ALONE = ("--no-discovery", "--loopback", "--set", "listen_host=127.0.0.1", "--leave-at-battery", "0")
+_SMALL = ("--gpus", "none", "--memory", "1GiB", "--context", "256", "--set", "spare_runner=false")
+"""The working agent may have filled the memory, above all that of a GPU."""
+_SHAPE = LlamaShape(layers=2, hidden=64, inner=64, heads=1, kv_heads=1, vocabulary=320)
+_REQUEST = {"model": "trial", "prompt": "w1 w2", "max_tokens": 4, "ignore_eos": True}
 
 
-def try_agent(home: Path) -> None:
-    """Read the settings of `home`, and start an agent in an empty home. Raises MeshinferError if either fails."""
+def try_release(home: Path) -> None:
+    """Read the settings of `home`, and generate tokens with each engine in an empty home. Raises MeshinferError."""
     settings_of(home)
     variables = {name: value for name, value in without_secrets().items() if not name.startswith("MESHINFER_")}
     variables |= {name: os.environ[name] for name in ("MESHINFER_CACHE",) if name in os.environ}
-    # The CPU kernels depend on the environment's final path, so they are compiled later.
+    # The CPU kernels depend on the environment's final path, so they are compiled and checked later.
     variables |= {"MESHINFER_KERNELS": "off", "MESHINFER_LLAMA_KERNELS": "off", "PYTHONSAFEPATH": "1"}
-    try:
-        with err.status("trying the new release …"), temporary_directory() as scratch:
-            agent = start(scratch, *_ALONE, environment=variables, ends_with_us=True)
-            with ending(agent.process):
-                get(agent.url, "", "/topology")
-    except AgentProcessError as error:
-        raise MeshinferError(str(error)) from error
+    for engine in Settings(home=home).offered_engines(installed_extras()):
+        write = write_random_model if engine == DEFAULT_ENGINE else write_random_gguf
+        try:
+            with temporary_directory() as scratch:
+                pull(str(write(scratch / "source", _SHAPE)), ModelStore(scratch / "models"), lambda _: None, "trial")
+                agent = start(scratch, *_ALONE, *_SMALL, "--engine", engine, environment=variables, ends_with_us=True)
+                with ending(agent.process):
+                    post_and_wait(agent.url, "", "/v1/completions", _REQUEST)
+        except (AgentProcessError, MeshinferError) as error:
+            cause = error.what if isinstance(error, MeshinferError) else error
+            raise MeshinferError(f"the trial with {PROFILES[engine].title} has failed: {cause}") from error

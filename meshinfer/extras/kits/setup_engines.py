@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError, Refused
-from meshinfer.cli.agents.trial_start import try_agent
+from meshinfer.cli.agents.trial_start import try_release
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine.install import install_file, install_llama, installed_backend
 from meshinfer.cli.output.progress import copying_bar
@@ -54,7 +54,7 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
                 warn(f"Going on without llama.cpp: {error.what}.")
     if agent.result().returncode or engine.returncode:
         raise Refused("a library does not load (see above)")
-    try_agent(home)
+    try_release(home)
 
 
 def _provide_cuda(source: KitSource, files: Sequence[KitFile], scratch: Path) -> None:
