@@ -35,6 +35,9 @@ class WheelContents(BuildHookInterface):
             return  # the agent compiles the kernels
         for directory in (bundled["PYTHON_LIBRARIES"], bundled["PAGE_LIBRARIES"]):
             build_data["force_include"][str(target / directory)] = directory
+        build_data["force_include"][str(project / "CHANGELOG.md")] = (
+            "meshinfer/CHANGELOG.md"  # `update` shows its steps
+        )
         kernels = sorted((project / "build" / "kernels").glob("*/*"))
         if kernels:
             build_data["force_include"] |= {

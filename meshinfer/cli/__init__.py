@@ -25,7 +25,10 @@ from meshinfer.system.terminal import use_any_encoding
 def main() -> None:
     """The `meshinfer` command."""
     clean_variables()  # first, because libraries read variables when they are imported
-    from meshinfer.cli.app import app  # noqa: PLC0415 - the Python API uses this package without its commands
+    try:
+        from meshinfer.cli.app import app  # noqa: PLC0415 - the Python API uses this package without its commands
+    except ModuleNotFoundError as error:
+        sys.exit(f"meshinfer: {error}. Install meshinfer again; after `git pull`, run ./scripts/install in its clone.")
 
     use_any_encoding()
     raise_open_files_limit()

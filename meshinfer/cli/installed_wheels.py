@@ -159,6 +159,8 @@ def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tup
         # Skip hidden files, because one such as `.env` may hold a token.
         if path.is_file() and not any(part.startswith((".", "__pycache__")) for part in path.relative_to(clone).parts):
             yield path.relative_to(clone).as_posix(), path.read_bytes()
+    if (changelog := clone / "CHANGELOG.md").exists():
+        yield "meshinfer/CHANGELOG.md", changelog.read_bytes()
     about = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
     yield f"{stem}.dist-info/METADATA", about.encode()
     yield f"{stem}.dist-info/WHEEL", _SOURCE_WHEEL.encode()

@@ -1,15 +1,16 @@
 """The steps of the installers that need an installed meshinfer: `python -m meshinfer.cli.updating STEP`.
 
-A later release's installer runs this release's `state`, `stop`, `start` and `resume`. So this module's name, and those
-steps' output and exit codes, must not change.
+A later release's installer runs this release's steps on Windows, and `try`, `kernels` and `apply` when it goes back. So
+this module's name, and those steps' output and exit codes, must not change.
 
     restore LIB   installs the extras of a replaced environment, whose `lib` directory is LIB
     gpu           adds a prebuilt llama.cpp if this machine has an AMD, Intel or NVIDIA GPU
     engines LIB   renews MLX's CUDA build and the extras, in an updated copy of the environment whose `lib` is LIB
+    adopt ENVIRONMENT ORIGIN   in such a copy: writes the receipts of uv and pipx, and the command if ENVIRONMENT lacks it
     try           generates tokens with each engine, in an empty home
     kernels       compiles the CPU kernels of an installed llama.cpp, and downloads nothing
     running       exits with 0 if the agent runs
-    apply         restarts an outdated agent if it is idle, or prints how to restart it
+    apply         restarts an outdated agent, now or once it is idle
 
 Only on Windows:
 
@@ -35,11 +36,12 @@ from meshinfer.cli.agents.stale_agent import update_agent
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.output.terminal import err, out
 from meshinfer.config import default_home
+from meshinfer.system.environments import IS_WINDOWS, program_of
 from meshinfer.system.network.local_network import firewall_command
 from meshinfer.system.processes import module_command, run_tool
 from meshinfer.system.services import TaskScheduler, service_manager
 from meshinfer.system.terminal import use_any_encoding
-from meshinfer.system.windows.installation import STILL_IN_USE
+from meshinfer.system.windows.stopped_agent import STILL_IN_USE
 from meshinfer.transport.home_lock import agent_runs
 
 # ruff: noqa: PLC0415 - stopping the agent must not depend on the engines' libraries, which a failed update may have broken
@@ -87,6 +89,19 @@ def _renew_engines(home: Path, lib: str) -> None:
         main(["gpu"])
 
 
+def _adopt(environment: Path, origin: str) -> None:
+    from installer.scripts import Script
+
+    from meshinfer.cli.update.receipts import write_receipts
+
+    write_receipts(environment, Path(sys.prefix), json.loads(origin or "{}"))
+    if not (command := program_of(environment, "meshinfer")).exists():  # that of the copy starts the copy's Python
+        script, python = Script("meshinfer", "meshinfer.cli", "main", "console"), program_of(environment, "python")
+        command.parent.mkdir(exist_ok=True)
+        command.write_bytes(script.generate(str(python), "win-amd64" if IS_WINDOWS else "posix")[1])
+        command.chmod(0o755)
+
+
 def main(arguments: list[str]) -> None:
     """Run the step that the arguments name."""
     use_any_encoding()
@@ -104,6 +119,8 @@ def main(arguments: list[str]) -> None:
                 provide_for_gpu(home, os.environ.get(INDEX_VARIABLE, ""))
             case ["engines", lib]:
                 _renew_engines(home, lib)
+            case ["adopt", environment, origin]:
+                _adopt(Path(environment), origin)
             case ["try"]:
                 from meshinfer.cli.agents.trial_start import try_release
 

@@ -14,12 +14,14 @@ A package with a wrong hash ends the installation.
 from __future__ import annotations
 
 import argparse
+import hashlib
 import importlib
 import os
 import platform
 import re
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from contextlib import suppress
 from importlib import metadata
@@ -28,6 +30,8 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 LOCK = Path(__file__).with_name("requirements.txt")
+STAMP = ".meshinfer-sources"
+"""A file among the packages, with a digest of what a clone required when they were installed."""
 
 _PIP = (sys.executable, "-I", "-m", "pip", "--disable-pip-version-check")
 _UV = (sys.executable, "-I", "-m", "uv", "--no-config", "pip", "install", "--python", sys.executable)
@@ -53,6 +57,16 @@ def needs_macos_update() -> bool:
     return sys.platform == "darwin" and platform.release().startswith(("25.0.", "25.1."))
 
 
+def _digest(clone: Path) -> bytes:
+    names = "pyproject.toml", "meshinfer/__init__.py", f"meshinfer/system/{LOCK.name}"
+    return hashlib.sha256(b"".join((clone / each).read_bytes() for each in names if (clone / each).exists())).digest()
+
+
+def has_packages_of(clone: Path, packages: Path) -> bool:
+    """Whether the directory `packages` was installed for the present state of `clone`."""
+    return (packages / STAMP).exists() and (packages / STAMP).read_bytes() == _digest(clone)
+
+
 def install(project: list[str], lock: Path) -> bool:
     """Install meshinfer and its dependencies, and return True on success.
 
@@ -73,10 +87,10 @@ def _with_pip(project: list[str], lock: str, *, has_index: bool) -> bool:
         if not _UNAVAILABLE.search(errors):
             return False
         _say("A locked version is not available, so pip chooses the versions")
-    if _pip("--prefer-binary", *project):  # prefer an older wheel to a release that needs a compiler
-        return False
     # Force a reinstall: pip skips a wheel whose version is installed, even if its files differ.
-    return not (project[-1].endswith(".whl") and _pip("--no-deps", "--force-reinstall", *project))
+    if project[-1].endswith(".whl") and _pip("--no-deps", "--force-reinstall", *project):
+        return False
+    return not _pip("--prefer-binary", *project)  # prefer an older wheel to a release that needs a compiler
 
 
 def _replace_mlx(lock: str) -> bool:
@@ -197,6 +211,9 @@ def main() -> None:
     try:
         if not install([*["--editable"] * given.editable, given.project], given.lock):
             sys.exit("The installation failed; see above. Run it again once the cause is gone: finished packages stay.")
+        if given.editable:
+            (stamp := Path(sysconfig.get_path("purelib"), STAMP)).unlink(missing_ok=True)  # it may be a hard link
+            stamp.write_bytes(_digest(Path(given.project)))
     except KeyboardInterrupt:
         sys.exit(130)
 

@@ -1,7 +1,12 @@
-"""Updates meshinfer in a virtual environment, whichever tool made it: an installer, pip, pipx or uv.
+"""The one way to replace an installation, from any source, and whichever tool made its virtual environment.
 
-    ENVIRONMENT/.meshinfer-update    a copy of the packages, made of hard links. The release is installed and tried there
-    its site-packages                then changes places with the environment's, so a failure or a kill changes nothing
+    stage      the packages are copied to a new folder in ENVIRONMENT/.meshinfer-update, and the release is installed there
+    try        it generates tokens with each engine
+    exchange   both swap their `lib`, in one step. So a failure or a kill leaves one release or the other
+
+The folder then holds the previous release, and the same exchange goes back to it.
+
+A clone's code cannot move in one step. So meshinfer runs from a copy of it in that folder, until the checkout has moved.
 
 An earlier release's `meshinfer update` runs `main` from the new release, with a bare Python. So this module's name and
 arguments must stay, and it must import only what `system.kit` may.
@@ -9,144 +14,235 @@ arguments must stay, and it must import only what `system.kit` may.
 
 from __future__ import annotations
 
-import ctypes
+import importlib
+import json
 import os
 import shutil
 import subprocess
 import sys
-import venv
-from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import asdict, dataclass, fields, replace
+from importlib import metadata
 from pathlib import Path
 
-from meshinfer.base.errors import MeshinferError, Refused
-from meshinfer.system.kit.installation import only_installer, paths_of, program_of, rename
-from meshinfer.system.locked_install import LOCK
-from meshinfer.system.windows.installation import Installation, say
+from meshinfer.base.errors import Refused
+from meshinfer.system import checkout
+from meshinfer.system.environments import (
+    IS_WINDOWS,
+    LIB,
+    copy_environment,
+    exchange_contents,
+    link,
+    packages_of,
+    remove_package,
+    version_in,
+)
+from meshinfer.system.install_steps import UPDATING, installer_process, run_step, say, succeeds
+from meshinfer.system.locked_install import LOCK, STAMP, has_packages_of
+from meshinfer.system.windows.stopped_agent import agent_stopped
 
-_IS_WINDOWS = sys.platform == "win32"
-OUTLIVES_COMMAND = _IS_WINDOWS
-"""Whether an installer goes on after `meshinfer update` has ended. Windows cannot replace loaded libraries."""
-KIT_SCRIPT = "install.ps1" if _IS_WINDOWS else "install.sh"
-KIT_SHELL = ("powershell", "-NoProfile", "-ExecutionPolicy", "Bypass", "-File") if _IS_WINDOWS else ("sh",)
-_UPDATING = "meshinfer.cli.updating"
-_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
-"""Linux's constants. The flag is also macOS's RENAME_SWAP."""
+BACK = "--back"
+_FOLDER, _RECORD = ".meshinfer-update", f"{LIB}/.meshinfer-update.json"
+_BUNDLED = ("meshinfer/_vendor", "meshinfer/api/web/vendor")
+"""What the build adds to a clone."""
 
 
-def run_installer(command: Sequence[str], variables: Mapping[str, str], *, is_detached: bool = False) -> int | None:
-    """Run an installer in this terminal, and return its exit code. One that `is_detached` outlives Ctrl-C and a kill.
+@dataclass(frozen=True, slots=True)
+class UpdateRecord:
+    """How a release came to be installed. It lies in `lib`, so that it changes with the packages."""
 
-    With `OUTLIVES_COMMAND`, it returns None at once, and this process must end.
-    """
-    stdin = subprocess.DEVNULL if is_detached or OUTLIVES_COMMAND else None
-    process = subprocess.Popen(command, env=variables, stdin=stdin, start_new_session=is_detached)
-    if OUTLIVES_COMMAND:
-        process.returncode = 0  # silences the warning that it still runs
+    folder: str = ""
+    """The name of the environment with which they were exchanged."""
+    is_back: bool = False
+    clone: str = ""
+    commit: str = ""
+    """The commit to which the clone has yet to move."""
+    earlier_commit: str = ""
+
+    @classmethod
+    def of(cls, environment: Path) -> UpdateRecord:
+        with suppress(OSError, ValueError):
+            stored = json.loads((environment / _RECORD).read_bytes())
+            return cls(**{each.name: stored.get(each.name, each.default) for each in fields(cls)})
+        return cls()
+
+
+def _write(file: Path, text: str) -> None:
+    """Replace a file in one step. The other environment may share the old one."""
+    with (new := file.with_name(f"{file.name}.new")).open("w", encoding="utf-8") as opened:
+        opened.write(text)
+        opened.flush()
+        os.fsync(opened.fileno())
+    new.replace(file)
+
+
+def _run_from(environment: Path, tree: Path) -> None:
+    """Point an editable installation at the code in `tree`."""
+    for file in packages_of(environment).glob("*meshinfer.pth"):
+        _write(file, str(tree))
+
+
+def previous_code(environment: Path) -> Path | None:
+    """The directory with the package of the release that an update has replaced, if that is kept."""
+    record = UpdateRecord.of(environment)
+    other = environment / _FOLDER / record.folder
+    if record.is_back or not record.folder or not version_in(other):
         return None
-    return process.wait()
+    pointers = packages_of(other).glob("*meshinfer.pth")
+    return next((Path(each.read_text(encoding="utf-8").strip()) for each in pointers), packages_of(other))
 
 
-def _link(source: str, target: str) -> None:
-    """Share a file. Installers delete a file before they write it, so they never change the original."""
-    try:
-        os.link(source, target)
-    except OSError:
-        shutil.copy2(source, target)
+@contextmanager
+def only_installer(environment: Path) -> Generator[None]:
+    """Refuse a second installer, as after a second double click. Afterwards, delete the copies that nothing needs."""
+    (folder := environment / _FOLDER).mkdir(parents=True, exist_ok=True)
+    with (environment / f"{_FOLDER}.lock").open("wb") as lock:
+        try:
+            if sys.platform == "win32":
+                importlib.import_module("msvcrt").locking(lock.fileno(), 2, 1)  # LK_NBLCK
+            else:
+                os.lockf(lock.fileno(), os.F_TLOCK, 0)
+        except BlockingIOError, PermissionError:
+            raise Refused("another installation of meshinfer is running", do="wait for its end") from None
+        try:
+            yield
+        finally:
+            for each in {*folder.iterdir()} - {folder / UpdateRecord.of(environment).folder}:
+                shutil.rmtree(each, ignore_errors=True)
 
 
-def _packages(environment: Path) -> Path:
-    return Path(paths_of(environment)["purelib"])
+def stage(environment: Path, install: Callable[[Path], None], origin: str = "") -> Path:
+    """Call `install` with a copy of the environment, and return the copy. The caller is the `only_installer`.
 
-
-def _succeeds(environment: Path, *arguments: str | Path, **variables: str) -> bool:
-    command = [program_of(environment, "python"), "-P", *arguments]
-    return subprocess.call(command, env=os.environ | variables) == 0
-
-
-def _stage(environment: Path, staged: Path, project: Path) -> None:
-    venv.create(staged, symlinks=not _IS_WINDOWS)
-    shutil.copyfile(environment / "pyvenv.cfg", staged / "pyvenv.cfg")
-    shutil.copytree(_packages(environment), _packages(staged), symlinks=True, copy_function=_link, dirs_exist_ok=True)
-    with suppress(OSError):
-        _link(str(program_of(environment, "uv")), str(program_of(staged, "uv")))
-    has_pip = "import importlib.util, sys; sys.exit(not importlib.util.find_spec('pip'))"
-    if not (_succeeds(staged, "-c", has_pip) or _succeeds(staged, "-m", "ensurepip")):
-        raise Refused("this Python has no pip", do="install its venv module, and run this again")
-    installer, lock = LOCK.with_name("locked_install.py"), _packages(environment) / "meshinfer/system" / LOCK.name
-    # With the same dependencies, a wheel needs no package index. Without internet, waiting for one would take minutes.
-    is_offline = project.is_file() and lock.is_file() and lock.read_bytes() == LOCK.read_bytes()
-    if not _succeeds(staged, "-I", installer, project, **({"PIP_NO_INDEX": "1"} if is_offline else {})):
-        raise Refused("the new release cannot be installed (see above), so nothing was changed")
-
-
-def _record_origin(staged: Path, origin: str) -> None:
-    """The installer saw only a temporary copy of the source, but the next update needs the source itself."""
-    for about in _packages(staged).glob("meshinfer-*.dist-info"):
+    `origin` is the source of later updates, as a `direct_url.json`. Without it, the present one stays.
+    """
+    staged = environment / _FOLDER / os.urandom(4).hex()  # a killed installer may still write into an earlier one
+    copy_environment(environment, staged)
+    packages, kept = packages_of(staged), ""
+    (packages / STAMP).unlink(missing_ok=True)
+    for present in list(metadata.distributions(name="meshinfer", path=[str(packages)])):
+        kept = present.read_text("direct_url.json") or ""
+        remove_package(present)
+    shutil.rmtree(packages / "meshinfer", ignore_errors=True)
+    install(staged)
+    for about in packages.glob("meshinfer-*.dist-info"):  # the installer saw only a temporary copy of the source
         (about / "direct_url.json").unlink(missing_ok=True)
-        (about / "direct_url.json").write_text(origin, encoding="utf-8")
+        if origin or kept:
+            _write(about / "direct_url.json", origin or kept)
+    require(run_step(0.5, "Recording the source", staged, "-m", UPDATING, "adopt", environment, origin), "be installed")
+    return staged
 
 
-def exchange(one: Path, other: Path) -> None:
-    """Swap two directories, in one step where the system and the disk can."""
-    if sys.platform != "win32":
-        os.sync()  # otherwise a power cut could leave the new name with empty files
-        c, paths = ctypes.CDLL(None), (os.fsencode(one), os.fsencode(other))
-        if sys.platform == "darwin":
-            failed = c.renamex_np(*paths, _RENAME_EXCHANGE)
-        else:
-            failed = c.renameat2(_AT_FDCWD, paths[0], _AT_FDCWD, paths[1], _RENAME_EXCHANGE)
-        if not failed:
-            return
-    rename(other, aside := one.with_name(f"{one.name}.old"))
-    try:
-        rename(one, other)
-    except BaseException:
-        rename(aside, other)
-        raise
-    rename(aside, one)
+def require(errors: str, ability: str) -> None:
+    """Raise Refused if a step has failed with these `errors`."""
+    if errors:
+        say(errors)
+        raise Refused(f"that release cannot {ability} (see above), so nothing was changed")
 
 
-def _update(environment: Path, staged: Path, project: Path, origin: str) -> None:
-    say(f"Installing the new release beside the present one, in {staged}")
-    _stage(environment, staged, project)
-    if origin:
-        _succeeds(staged, "-m", _UPDATING, "engines", environment / ("Lib" if _IS_WINDOWS else "lib"))
-    if not _succeeds(staged, "-m", _UPDATING, "try"):
-        raise Refused("the new release does not start (see above), so nothing was changed")
-    if not origin:
-        return
-    _record_origin(staged, origin)
-    with Installation(environment.parent, environment.name).agent_stopped() if _IS_WINDOWS else nullcontext():
-        exchange(_packages(staged), _packages(environment))
-    with suppress(OSError):  # uv's package has its program outside site-packages
-        program_of(staged, "uv").replace(program_of(environment, "uv"))
-    for stamp in (".meshinfer-runtime", ".meshinfer-dev"):  # a clone's scripts must install the clone again
+def _try(staged: Path) -> None:
+    require(run_step(0.6, "Trying the release", staged, "-m", UPDATING, "try"), "run a model")
+
+
+def try_and_exchange(environment: Path, staged: Path, record: UpdateRecord | None = None) -> None:
+    """Put the release in `staged` in place, if it works."""
+    _try(staged)
+    record = replace(record or UpdateRecord(), folder=staged.name)
+    if record.commit:  # the user may have edited the clone meanwhile
+        checkout.move_checkout(Path(record.clone), record.commit, only_checks=True)
+    _write(staged / _RECORD, json.dumps(asdict(record)))
+    for stamp in (".meshinfer-runtime", ".meshinfer-dev"):  # a clone's scripts must check the packages again
         (environment / stamp).unlink(missing_ok=True)
-    _succeeds(environment, "-m", "meshinfer.engine.mlx.cpu")
-    _succeeds(environment, "-m", _UPDATING, "kernels")
-    if not _succeeds(environment, "-m", _UPDATING, "apply"):
-        say("Start the agent with:   meshinfer restart")
-    _succeeds(environment, "-m", "meshinfer.cli", "version")
+    with agent_stopped(environment) if IS_WINDOWS else nullcontext():
+        exchange_contents(environment, staged)
+        move_clone(environment, is_repeated=False)
+
+
+def move_clone(environment: Path, *, is_repeated: bool = True) -> None:
+    """Move the checkout to the installed release if that is still due, and run meshinfer from the clone again."""
+    if not (record := UpdateRecord.of(environment)).commit:
+        return
+    clone, other = Path(record.clone), environment / _FOLDER / record.folder
+    if is_repeated:
+        checkout.clear_interrupted_move(clone, record.commit)
+    checkout.move_checkout(clone, record.commit)
+    _copy_bundled(other / ("earlier" if record.is_back else "later"), clone)
+    if sys.platform != "win32":
+        os.sync()  # git does not wait for the disk
+    _run_from(other, other / "earlier")
+    _run_from(environment, clone)
+    _write(environment / _RECORD, json.dumps(asdict(replace(record, commit=""))))
+
+
+def _copy_bundled(source: Path, target: Path) -> None:
+    for name in _BUNDLED:
+        if (source / name).is_dir():
+            shutil.rmtree(target / name, ignore_errors=True)
+            shutil.copytree(source / name, target / name, copy_function=link, dirs_exist_ok=True)
+
+
+def install_project(environment: Path, staged: Path, project: Path, *, is_editable: bool = False) -> None:
+    """Install a wheel or a source tree into `staged`, with its locked dependencies and this machine's engines."""
+    if is_editable:
+        project = shutil.copytree(project, staged / "later")
+    has_pip = "import importlib.util as it, ensurepip; it.find_spec('pip') or ensurepip.bootstrap()"
+    if not (packages_of(staged) / "pip").is_dir():
+        require(run_step(0.1, "Preparing pip", staged, "-c", has_pip), "be installed without pip")
+    installer = ("-I", LOCK.with_name("locked_install.py"), *["--editable"] * is_editable, project)
+    # With the same dependencies, a wheel needs no package index. Without internet, waiting for one would take minutes.
+    lock, title = packages_of(environment) / "meshinfer/system" / LOCK.name, "Installing the release"
+    may_be_offline = project.is_file() and lock.is_file() and lock.read_bytes() == LOCK.read_bytes()
+    if not may_be_offline or run_step(0.2, title, staged, *installer, PIP_NO_INDEX="1"):
+        require(run_step(0.2, title, staged, *installer), "be installed")
+    succeeds(staged, "-m", UPDATING, "engines", environment / LIB)
+
+
+def activate(environment: Path) -> bool:
+    """Prepare the installed release for this machine, and move the agent to it. False if the agent is lost."""
+    if errors := run_step(0.8, "Preparing the CPU kernels", environment, "-m", "meshinfer.engine.mlx.cpu"):
+        say(errors.rpartition("\n")[2])
+    succeeds(environment, "-m", UPDATING, "kernels")
+    return succeeds(environment, "-m", UPDATING, "apply")
+
+
+def _update(environment: Path, project: Path, origin: str, clone: str = "", commit: str = "") -> None:
+    staged = stage(environment, lambda it: install_project(environment, it, project, is_editable=bool(clone)), origin)
+    earlier = ""
+    if clone:  # after `git pull`, the installed packages belong to the checkout before it
+        is_pulled = not has_packages_of(Path(clone), packages_of(environment))
+        earlier = (is_pulled and checkout.commit_of(Path(clone), "HEAD@{1}")) or checkout.commit_of(Path(clone), "HEAD")
+        _copy_bundled(Path(clone), checkout.export(Path(clone), earlier, staged / "earlier"))
+    try_and_exchange(environment, staged, UpdateRecord(clone=clone, commit=commit, earlier_commit=earlier))
 
 
 def main() -> None:
-    """The arguments are the environment, a wheel or a source tree, and its `direct_url.json`. Without that, it only tries."""
-    environment, project, *origin = sys.argv[1:]
-    staged = Path(environment, ".meshinfer-update")
-    for name in ("PYTHONPATH", "PYTHONHOME"):
-        os.environ.pop(name, None)
-    sys.stdout.reconfigure(errors="replace")  # pyright: ignore[reportAttributeAccessIssue]
-    try:
-        with only_installer(staged):
-            shutil.rmtree(staged, ignore_errors=True)  # left by a killed update
-            try:
-                _update(Path(environment), staged, Path(project), "".join(origin))
-            finally:
-                shutil.rmtree(staged, ignore_errors=True)
-    except MeshinferError as error:
-        sys.exit(str(error))
-    except OSError as error:
-        sys.exit(f"meshinfer cannot be updated: {error}. Run this again once the cause is gone.")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    """ENVIRONMENT --back, or ENVIRONMENT PROJECT [ORIGIN [CLONE COMMIT]]. Without ORIGIN, it only tries PROJECT."""
+    environment, (project, *details) = Path(sys.argv[1]), sys.argv[2:]
+    with installer_process(), only_installer(environment):
+        record = UpdateRecord.of(environment)
+        if project == BACK:
+            back = UpdateRecord(is_back=True, clone=record.clone, commit=record.earlier_commit)
+            try_and_exchange(environment, environment / _FOLDER / record.folder, back)
+        elif details:
+            _update(environment, Path(project), *details)
+        else:
+            _try(stage(environment, lambda it: install_project(environment, it, Path(project))))
+            return
+        runs = activate(environment)
+        say(f"meshinfer {version_in(environment)} is installed.")
+        if not runs:
+            undo = "" if project == BACK else ", or `meshinfer update --back`"
+            raise Refused("its agent has not started (see above)", do=f"run `meshinfer restart`{undo}")
+
+
+def run_installer(command: list[str], variables: dict[str, str]) -> int | None:
+    """Run an installer in this terminal, and return its exit code.
+
+    On Windows it returns None at once, and this process must end, because it has loaded libraries of the installation.
+    """
+    process = subprocess.Popen(command, env=variables, stdin=subprocess.DEVNULL if IS_WINDOWS else None)
+    if IS_WINDOWS:
+        process.returncode = 0  # silences the warning that it still runs
+        return None
+    return process.wait()

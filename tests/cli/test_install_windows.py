@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 import uuid
-import venv
 import zipfile
 from pathlib import Path
 
@@ -15,7 +14,7 @@ import pytest
 
 from meshinfer.system.kit.contents import kit_in
 from meshinfer.system.portable_python import python_files
-from meshinfer.system.windows.installation import Installation, add_to_user_path, path_with
+from meshinfer.system.windows.installation import add_to_user_path, path_with
 
 
 @pytest.mark.parametrize(
@@ -55,19 +54,6 @@ def test_python_is_passed_on_with_the_cpp_runtime_and_without_the_users_packages
         (tmp_path / name).touch()
 
     assert set(dict(python_files(tmp_path / "python", tmp_path / "system"))) == {*wanted, "msvcp140_1.dll"}
-
-
-@pytest.mark.parametrize("is_ours", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_the_installer_keeps_the_files_of_the_user(tmp_path: Path, is_ours: bool):
-    venv.create(tmp_path / "env", clear=is_ours)  # without pip, so it is unusable
-    notes = [tmp_path / folder / "notes.txt" for folder in ("env", "env.replaced")]
-    for file in notes:
-        file.parent.mkdir(exist_ok=True)
-        file.touch()
-    with pytest.raises(SystemExit) as ended:  # at the latest because the source is empty
-        Installation(tmp_path).install(tmp_path, tmp_path)
-    assert ("did not make" in str(ended.value)) != is_ours
-    assert all(file.exists() for file in notes)
 
 
 @pytest.mark.slow

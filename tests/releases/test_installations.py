@@ -50,8 +50,9 @@ def test_an_earlier_update_command_can_start_the_installer(tmp_path: Path) -> No
     """Only the first step is reached here, which needs a virtual environment."""
     start = "import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.staged_update import main; main()"
     command = [sys.executable, "-I", "-S", "-B", "-c", start, ROOT, tmp_path, ROOT, "{}"]
+    (tmp_path / "notes.txt").touch()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ("cannot be updated" in done.stderr, "pyvenv.cfg" in done.stderr) == (True, True), done.stderr
+    assert f"meshinfer did not make {tmp_path}" in done.stderr
 
 
 def test_a_later_installer_learns_the_state_of_the_agent(

@@ -19,7 +19,7 @@ from meshinfer.cli import updating
 from meshinfer.cli.app import app
 from meshinfer.system import services
 from meshinfer.system.windows import services as task
-from meshinfer.system.windows.installation import STILL_IN_USE
+from meshinfer.system.windows.stopped_agent import STILL_IN_USE
 from meshinfer.transport.home_lock import agent_runs
 
 SID = "S-1-5-21-1-2-3-1001"

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import sys
+import sysconfig
 import zipfile
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,28 +17,26 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 from urllib.request import url2pathname
 
+from packaging.requirements import Requirement
 from packaging.tags import sys_tags
 from packaging.utils import InvalidWheelFilename, parse_wheel_filename
 
 import meshinfer
 from meshinfer.base.display import without_login
-from meshinfer.base.errors import BadInput, MeshinferError, Refused
+from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.engine.wheels import index_errors
 from meshinfer.models.sources.http_download import download_one, open_client
-from meshinfer.system.kit.contents import LISTING, KitContents, KitSource, bound_installer, short_digest
-from meshinfer.system.kit.installation import this_system
-from meshinfer.system.processes import run_tool
-from meshinfer.system.staged_update import KIT_SCRIPT, KIT_SHELL, OUTLIVES_COMMAND
+from meshinfer.system.checkout import commit_of, export, git, move_checkout
+from meshinfer.system.kit.contents import LISTING, KitContents, KitSource, bound_installer, release_of, short_digest
+from meshinfer.system.kit.installation import KIT_SCRIPT, KIT_SHELL, this_system
+from meshinfer.system.locked_install import has_packages_of
+from meshinfer.system.staged_update import BACK, previous_code
 
 _SOURCES = "a wheel, a kit's folder, a clone, git+URL, or the address that `meshinfer share` shows on another laptop"
 _ADDRESS = re.compile(r"(?:http://)?([\w.:\[\]%-]+/[0-9a-f]{10})/?", re.ASCII)
 _STAGE = "import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.staged_update import main; main()"
-_MERGE_AND_INSTALL = """cd "$0" && before=$(git rev-parse HEAD) && git merge --quiet --ff-only "$1" || exit 1
-./scripts/install && exit 0
-echo "The installer has failed, so the earlier release is restored." >&2
-git reset --quiet --keep "$before" && ./scripts/install
-exit 1"""
-_GIT_SECONDS = 900.0
+_OWN = Path(meshinfer.__file__).parents[1]
+_PYTHON: str = getattr(sys, "_base_executable", sys.executable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +47,6 @@ class Offer:
     tree: Path
     """The directory that holds its package."""
     installer: list[str]
-    then: list[str] = field(default_factory=list[str])
-    """A second command, which must not be interrupted."""
     variables: dict[str, str] = field(default_factory=dict[str, str])
     is_installed: bool = False
     has_digest: bool = False
@@ -63,11 +60,31 @@ class Offer:
     def protocol(self) -> int:
         return int(self._find("wire/codec.py", r"^PROTOCOL_VERSION = (\d+)"))
 
-    def _find(self, file: str, pattern: str) -> str:
+    @property
+    def home_format(self) -> int:
+        return int(self._find("config.py", r"^HOME_FORMAT = (\d+)", "1"))
+
+    @property
+    def upgrade_steps(self) -> list[str]:
+        """The items under "Upgrade steps" in its changelog, for the releases after this laptop's."""
+        later = _changelog(self.tree).partition(f"\n## {meshinfer.__version__}\n")[0]
+        steps = re.split(r"(?m)^- ", "".join(re.findall(r"(?ms)^### Upgrade steps\n(.*?)(?=^#|\Z)", later)))
+        own = _changelog(_OWN).partition(f"\n## {meshinfer.__version__}\n")[0]
+        return [" ".join(each.replace("**", "").split()) for each in steps if each.strip() not in own]
+
+    def _find(self, file: str, pattern: str, default: str = "") -> str:
         with suppress(OSError, ValueError):
             if found := re.search(pattern, (self.tree / "meshinfer" / file).read_text("utf-8"), re.MULTILINE):
                 return found[1]
+        if default:
+            return default
         raise BadInput(f"{self.place} holds no release of meshinfer", expected=_SOURCES)
+
+
+def _changelog(tree: Path) -> str:
+    """A wheel has it inside the package."""
+    files = (tree / "meshinfer" / "CHANGELOG.md", tree / "CHANGELOG.md")
+    return next((each.read_text("utf-8", "replace") for each in files if each.is_file()), "")
 
 
 def find_offer(source: str, scratch: Path, verify: Callable[[str], None]) -> Offer:
@@ -91,10 +108,17 @@ def find_offer(source: str, scratch: Path, verify: Callable[[str], None]) -> Off
         if (path / "meshinfer" / "__init__.py").exists():
             return _from_clone(path.resolve(), scratch)
         if wheel := _newest_wheel(path.resolve()):
-            return _from_wheel(wheel, scratch)
+            raise _not_named(wheel)
     elif address := _ADDRESS.fullmatch(source):
         return _from_kit(KitSource(f"http://{address[1]}"), scratch, verify)
     raise BadInput(f"there is no release at {without_login(source)}", expected=_SOURCES)
+
+
+def previous_offer() -> Offer:
+    """The release that the last update has replaced."""
+    if not (tree := previous_code(Path(sys.prefix))):
+        raise Refused("this laptop keeps no previous release", do="reinstall that release as you first did")
+    return Offer("the previous installation", tree, _staged(_OWN, BACK))
 
 
 def installed_origin() -> dict[str, Any]:
@@ -110,9 +134,13 @@ def _from_origin(scratch: Path) -> Offer:
         return _from_git(origin["url"], vcs.get("requested_revision", ""), scratch)
     if path := _local(origin.get("url", "")):
         if "dir_info" in origin and path.is_dir():
-            return _from_clone(path, scratch)
-        if wheel := _newest_wheel(path.parent):
-            return _from_wheel(wheel, scratch)
+            return _from_clone(path, scratch, is_editable=origin["dir_info"].get("editable", False))
+        if (wheel := _newest_wheel(path.parent)) and release_of(wheel.name.split("-")[1]) > release_of(
+            meshinfer.__version__
+        ):
+            raise _not_named(wheel)
+        if wheel and _has_requirements():
+            return Offer(str(path.parent), _OWN, [], is_installed=True)
     where = without_login(str(path or origin.get("url") or "a kit"))
     raise Refused(
         f"meshinfer was installed from {where}, and no release can be found there",
@@ -120,28 +148,50 @@ def _from_origin(scratch: Path) -> Offer:
     )
 
 
+def _not_named(wheel: Path) -> Refused:
+    """A web page or another account can put a file into a folder such as Downloads."""
+    return Refused(
+        f"{wheel} was not named, so it is not installed", do=f"if you trust it, run `meshinfer update {wheel}`"
+    )
+
+
 def _local(url: str) -> Path | None:
     return Path(url2pathname(url, require_scheme=True)) if url.startswith("file:") else None
 
 
-def _staged(place: str, tree: Path, project: Path, origin: dict[str, Any] | None) -> list[str]:
-    """The command that installs `project` into this environment. Without `origin`, it only tries it."""
+def _staged(tree: Path, *arguments: str | Path) -> list[str]:
+    """The command that runs `system.staged_update` of the release in `tree`, for this environment."""
     if sys.prefix == sys.base_prefix:
         raise Refused(
             "meshinfer is not in a virtual environment, so it cannot try a release beside itself",
-            do=f"update it with `pip install --force-reinstall {place}`, or from a kit",
+            do="update it with `pip install --force-reinstall SOURCE`, or from a kit",
         )
-    python: str = getattr(sys, "_base_executable", sys.executable)
-    arguments = [str(tree), sys.prefix, str(project), *[json.dumps(origin)] * bool(origin)]
-    return [python, "-I", "-S", "-B", "-c", _STAGE, *arguments]
+    return [_PYTHON, "-I", "-S", "-B", "-c", _STAGE, str(tree), sys.prefix, *map(str, arguments)]
 
 
 def _is_installed(tree: Path) -> bool:
-    """Whether this installation has all files of the package in `tree`. Compiled kernels differ between machines."""
-    own, theirs = Path(meshinfer.__file__).parent, tree / "meshinfer"
-    files = (each for each in theirs.rglob("*") if each.is_file() and each.suffix not in (".pyc", ".so", ".dll"))
+    """Whether this installation has the package in `tree`, and its dependencies. Kernels differ between machines."""
+    files = (
+        each
+        for each in tree.glob("meshinfer/**/*")
+        if each.is_file() and each.suffix not in (".pyc", ".so", ".dll", ".md")
+    )
     with suppress(OSError):
-        return all((own / each.relative_to(theirs)).read_bytes() == each.read_bytes() for each in files)
+        return (
+            all((_OWN / each.relative_to(tree)).read_bytes() == each.read_bytes() for each in files)
+            and _has_requirements()
+        )
+    return False
+
+
+def _has_requirements() -> bool:
+    with suppress(metadata.PackageNotFoundError):
+        required = (
+            each
+            for each in map(Requirement, metadata.requires("meshinfer") or ())
+            if not each.marker or each.marker.evaluate({"extra": ""})
+        )
+        return all(each.specifier.contains(metadata.version(each.name), prereleases=True) for each in required)
     return False
 
 
@@ -177,7 +227,7 @@ def _download(url: str, scratch: Path) -> Path:
 def _from_wheel(wheel: Path, scratch: Path, url: str = "") -> Offer:
     tree, place = _unpack(wheel, scratch), without_login(url) if url else str(wheel)
     origin: dict[str, Any] = {"url": place if url else wheel.as_uri(), "archive_info": {}}
-    return Offer(place, tree, _staged(place, tree, wheel, origin), is_installed=_is_installed(tree))
+    return Offer(place, tree, _staged(tree, wheel, json.dumps(origin)), is_installed=_is_installed(tree))
 
 
 # --- git ------------------------------------------------------------------------------------------
@@ -189,61 +239,40 @@ def _split_revision(text: str) -> tuple[str, str]:
     return (text.removesuffix(f"@{revision}"), revision) if path and revision else (text, "")
 
 
-def _git(directory: Path, *arguments: str) -> str:
-    try:
-        done = run_tool(["git", "-C", str(directory), *arguments], _GIT_SECONDS, stdin=None)
-    except OSError as error:
-        raise Refused(f"git does not run or answer: {error}", do="install git, or name a wheel or a kit") from error
-    if done.returncode:
-        said = re.sub(r"//[^/\s]*@", "//", " ".join(done.stderr.split()))[:300].rstrip(".")
-        raise Refused(f"`git {arguments[0]}` fails: {said}", do="without internet, name a kit or another laptop")
-    return done.stdout.strip()
-
-
-def _export(repository: Path, commit: str, scratch: Path) -> Path:
-    _git(repository, "archive", "--format=zip", f"--output={scratch / 'tree.zip'}", commit)
-    return _unpack(scratch / "tree.zip", scratch)
-
-
 def _from_git(url: str, revision: str, scratch: Path) -> Offer:
-    _git(scratch, "init", "--quiet", "--bare", str(repository := scratch / "git"))
-    _git(repository, "fetch", "--quiet", "--depth=1", "--", url, revision or "HEAD")
-    commit = _git(repository, "rev-parse", "FETCH_HEAD^{commit}")
+    git(scratch, "init", "--quiet", "--bare", str(repository := scratch / "git"))
+    git(repository, "fetch", "--quiet", "--depth=1", "--", url, revision or "HEAD")
+    commit = git(repository, "rev-parse", "FETCH_HEAD^{commit}")
     vcs = {"vcs": "git", "commit_id": commit} | ({"requested_revision": revision} if revision else {})
     kept = re.sub(r"^(https?://)[^/]*@", r"\1", url)  # as pip does, record no password
-    tree, place = _export(repository, commit, scratch), f"git+{kept}{f'@{revision}' * bool(revision)}"
-    installer = _staged(place, tree, tree, {"url": kept, "vcs_info": vcs})
+    tree, place = export(repository, commit, scratch / "tree"), f"git+{kept}{f'@{revision}' * bool(revision)}"
+    installer = _staged(tree, tree, json.dumps({"url": kept, "vcs_info": vcs}))
     return Offer(place, tree, installer, is_installed=_is_installed(tree))
 
 
-def _upstream_ahead(clone: Path) -> str | None:
-    """Fetch the clone's upstream, and return its commit if that is new. None for a folder without an upstream."""
-    if not (clone / ".git").exists():
-        return None
-    try:
-        _git(clone, "rev-parse", "@{upstream}")
-    except MeshinferError:
-        return None
-    _git(clone, "fetch", "--quiet")
-    own, new = map(int, _git(clone, "rev-list", "--left-right", "--count", "HEAD...@{upstream}").split())
-    if own and new:
-        raise Refused(f"{clone} has commits that its upstream lacks", do="run `git pull` there, then its installer")
-    return _git(clone, "rev-parse", "@{upstream}") if new else ""
-
-
-def _from_clone(clone: Path, scratch: Path) -> Offer:
-    commit, place = _upstream_ahead(clone), str(clone)
-    tree = _export(clone, commit, scratch) if commit else clone
-    if Path(meshinfer.__file__).resolve().parents[1] != clone.resolve():
-        installer = _staged(place, tree, tree, {"url": clone.as_uri(), "dir_info": {}})
-        return Offer(place, tree, installer, is_installed=_is_installed(tree))
-    if OUTLIVES_COMMAND or commit is None:
-        why = "it cannot update" if OUTLIVES_COMMAND else "follows no upstream branch"
-        raise Refused(f"meshinfer runs from {clone}, which {why}", do="update it, then run its installer")
-    # meshinfer runs from this clone, so its files and its dependencies must change together.
-    then = ["sh", "-c", _MERGE_AND_INSTALL, place, commit]
-    variables = {} if (clone / ".venv").resolve() == Path(sys.prefix).resolve() else {"MESHINFER_VENV": sys.prefix}
-    return Offer(place, tree, _staged(place, tree, tree, None), then, variables, is_installed=not commit)
+def _from_clone(clone: Path, scratch: Path, *, is_editable: bool = False) -> Offer:
+    """The clone's upstream if that is ahead, otherwise its files. It `is_editable` if meshinfer runs from it."""
+    place, ahead, is_editable = str(clone), "", is_editable or _OWN.resolve() == clone.resolve()
+    if (clone / ".git").exists() and commit_of(clone, "@{upstream}"):
+        git(clone, "fetch", "--quiet")
+        own, new = map(int, git(clone, "rev-list", "--left-right", "--count", "HEAD...@{upstream}").split())
+        if own and new:
+            raise Refused(f"{clone} has commits that its upstream lacks", do="run `git pull` there, and repeat this")
+        ahead = commit_of(clone, "@{upstream}") if new else ""
+    elif is_editable:
+        raise Refused(
+            f"meshinfer runs from {clone}, which follows no upstream branch", do="update it, then run its installer"
+        )
+    origin = json.dumps({"url": clone.as_uri(), "dir_info": {"editable": True} if is_editable else {}})
+    if not is_editable:
+        tree = export(clone, ahead, scratch / "tree") if ahead else clone
+        return Offer(place, tree, _staged(tree, tree, origin), is_installed=_is_installed(tree))
+    if not ahead and has_packages_of(clone, Path(sysconfig.get_path("purelib"))) and _is_installed(clone):
+        return Offer(place, clone, [], is_installed=True)
+    move_checkout(clone, commit := ahead or commit_of(clone, "HEAD"), only_checks=True)
+    # `stash create` gives a commit with the user's changes, and leaves them in place.
+    tree = export(clone, ahead or git(clone, "stash", "create") or commit, scratch / "tree")
+    return Offer(place, tree, _staged(tree, tree, origin, clone, commit))
 
 
 # --- kits -----------------------------------------------------------------------------------------
@@ -271,7 +300,7 @@ def _from_kit(source: KitSource, scratch: Path, verify: Callable[[str], None]) -
         source.place,
         tree,
         [*KIT_SHELL, str(installer), "--no-models", "--replaces", sys.prefix],
-        variables={"MESHINFER_PYTHON": getattr(sys, "_base_executable", sys.executable)},
+        variables={"MESHINFER_PYTHON": _PYTHON},
         is_installed=_is_installed(tree),
         has_digest=source.directory is None,
     )

@@ -1,60 +1,42 @@
-"""The installer's step in the new environment: adds the engines that work here, and tries an agent."""
+"""The installer's step in the new environment: adds the engines that work here."""
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from meshinfer.base.errors import MeshinferError, Refused
-from meshinfer.cli.agents.trial_start import try_release
+from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine.install import install_file, install_llama, installed_backend
 from meshinfer.cli.output.progress import copying_bar
 from meshinfer.cli.output.terminal import err, printable, warn
+from meshinfer.cli.replaced_environment import restore_extras
 from meshinfer.config import default_home
+from meshinfer.system.environments import LIB
 from meshinfer.system.hardware import nvidia
 from meshinfer.system.kit.contents import CUDA, SOFTWARE, KitContents, KitFile, KitSource
 from meshinfer.system.kit.installation import this_system
-from meshinfer.system.processes import module_command, run_tool, without_secrets
-
-_LOADS = "import meshinfer.transport.libp2p, meshinfer.agent.main"
+from meshinfer.system.processes import module_command, run_tool
 
 
 def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earlier: Path) -> None:
-    """Add the engines that work here, and try an agent. Raises if the environment is unusable."""
+    """Add the engines that work here."""
     system, home = this_system(), default_home()
     # PIP_FIND_LINKS gets a URL, because pip splits its value at spaces.
     os.environ.update(PIP_NO_INDEX="1", PIP_NO_CACHE_DIR="1", PIP_FIND_LINKS=(scratch / SOFTWARE / "wheels").as_uri())
-    # Run the import check and the engine check in parallel: each takes seconds, because it also writes bytecode.
-    with ThreadPoolExecutor(1) as pool:
-        agent = pool.submit(run_tool, [sys.executable, "-P", "-c", _LOADS], stderr=None)
-        _provide_cuda(
-            source, [file for file in contents.files if file.role == CUDA and system in file.systems], scratch
-        )
-        # Turn the CPU kernels off for this check. They depend on the environment's final path, so they are tested
-        # later.
-        variables = without_secrets() | {"MESHINFER_KERNELS": "off", nvidia.DEVICE_VARIABLE: nvidia.CPU}
-        engine = run_tool(module_command("meshinfer.runner", "accelerator"), stderr=None, env=variables)
-        if lib := next(filter(Path.is_dir, (earlier / "lib", earlier / "Lib")), None):
-            run_tool(module_command("meshinfer.cli.updating", "restore", str(lib)), stderr=None)
-        if wheels := [
-            scratch / file.path for file in contents.files if file.role == "llama" and system in file.systems
-        ]:
-            try:
-                if contents.repacked_for:  # it may be for another GPU or processor, so an earlier build stays
-                    build = installed_backend() or install_file(wheels[0])
-                else:
-                    build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
-                err.print(printable(f"llama.cpp is installed, built for {build}."), markup=False, soft_wrap=True)
-            except MeshinferError as error:
-                warn(f"Going on without llama.cpp: {error.what}.")
-    if agent.result().returncode or engine.returncode:
-        raise Refused("a library does not load (see above)")
-    try_release(home)
+    _provide_cuda(source, [file for file in contents.files if file.role == CUDA and system in file.systems], scratch)
+    restore_extras(earlier / LIB)
+    if wheels := [scratch / file.path for file in contents.files if file.role == "llama" and system in file.systems]:
+        try:
+            if contents.repacked_for:  # it may be for another GPU or processor, so an earlier build stays
+                build = installed_backend() or install_file(wheels[0])
+            else:
+                build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
+            err.print(printable(f"llama.cpp is installed, built for {build}."), markup=False, soft_wrap=True)
+        except MeshinferError as error:
+            warn(f"Going on without llama.cpp: {error.what}.")
 
 
 def _provide_cuda(source: KitSource, files: Sequence[KitFile], scratch: Path) -> None:

@@ -6,12 +6,14 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import threading
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -24,9 +26,9 @@ from meshinfer.cli.app import app
 from meshinfer.cli.update import command, others, sources
 from meshinfer.cli.update.others import OtherLaptop, effects, left_behind
 from meshinfer.extras.kits.server import ShareServer
+from meshinfer.system import locked_install
 from meshinfer.system.kit.contents import KitContents, KitFile, publish_kit
-from meshinfer.system.kit.installation import _redirect_command, this_system
-from meshinfer.system.staged_update import exchange
+from meshinfer.system.kit.installation import this_system
 from meshinfer.transport.mesh_key import new_join_code, store_roster
 from meshinfer.wire.codec import PROTOCOL_VERSION
 from meshinfer.wire.roster import Roster, RosterEntry
@@ -63,10 +65,9 @@ def git(directory: Path, *arguments: str | Path) -> None:
 
 
 def commit(repository: Path, version: str) -> None:
-    for name, text in (release(version) | {"scripts/install": '#!/bin/sh\ntouch "$MESHINFER_HOME/done"'}).items():
+    for name, text in release(version).items():
         (repository / name).parent.mkdir(parents=True, exist_ok=True)
         (repository / name).write_text(text, encoding="utf-8")
-        (repository / name).chmod(0o755)
     git(repository, "init", "--initial-branch=main")
     git(repository, "add", ".")
     git(repository, "commit", "-m", version)
@@ -85,14 +86,42 @@ def run(*arguments: str | Path, code: int = 0, typed: str | None = None) -> str:
     return " ".join(result.output.split())
 
 
-def test_a_wheel_is_followed_by_the_latest_in_its_folder(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_wheel_beside_the_first_is_installed_only_by_name(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
+    first = write_wheel(tmp_path, meshinfer.__version__)
+    monkeypatch.setattr(sources, "installed_origin", lambda: {"url": first.as_uri(), "archive_info": {}})
+    assert "is up to date" in run("--yes"), "not even a file that has replaced the first is installed"
     wheels = [write_wheel(tmp_path, *each) for each in (("98.0",), ("100.0",), ("101.0", "linux_sparc"))]
-    monkeypatch.setattr(sources, "installed_origin", lambda: {"url": wheels[0].as_uri(), "archive_info": {}})
-    assert "has meshinfer 100.0" in run("--check")
+    for arguments in (("--yes",), (tmp_path, "--yes")):
+        assert f"run `meshinfer update {wheels[1]}`" in run(*arguments, code=1)
+    assert "has meshinfer 100.0" in run(wheels[1], "--check")
     assert not ran.exists()
-    run()
+    run(wheels[1])
     environment, project, origin = json.loads(ran.read_bytes())
     assert (environment, project, json.loads(origin)["url"]) == (sys.prefix, str(wheels[1]), wheels[1].as_uri())
+
+
+def test_upgrade_steps_and_a_conversion_of_the_home_come_before_the_question(tmp_path: Path, ran: Path):
+    sections = {"99.0": "**Renew** the\n  keys.", "98.0": "Free the disk.", meshinfer.__version__: "Long done."}
+    log = "".join(
+        f"\n## {name}\n### Upgrade steps\n\n- {text}\n\n### Fixed\n\n- A fault.\n" for name, text in sections.items()
+    )
+    with zipfile.ZipFile(wheel := write_wheel(tmp_path, "99.0"), "a") as archive:
+        archive.writestr("meshinfer/CHANGELOG.md", log)
+        archive.writestr("meshinfer/config.py", "HOME_FORMAT = 99\n")
+    said = run(wheel, code=1)
+    assert "you cannot go back" in said
+    assert "Upgrade step: Renew the keys. Upgrade step: Free the disk. meshinfer:" in said
+    assert not ran.exists()
+
+
+def test_going_back_needs_a_release_that_opens_the_home(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    assert "keeps no previous release" in run("--back", code=1)
+    shutil.unpack_archive(write_wheel(tmp_path, "0.1"), tmp_path / "previous", "zip")
+    monkeypatch.setattr(sources, "previous_code", lambda _: tmp_path / "previous")
+    assert "has meshinfer 0.1" in run("--back", "--check")
+    monkeypatch.setattr(command, "HOME_FORMAT", 2)
+    assert "cannot open the home" in run("--back", "--yes", code=1)
 
 
 def test_a_git_url_keeps_its_branch(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
@@ -107,20 +136,20 @@ def test_a_git_url_keeps_its_branch(tmp_path: Path, ran: Path, monkeypatch: pyte
     assert "has meshinfer 100.0" in run("--check")
 
 
-def test_a_clone_moves_only_after_its_trial(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_clone_is_up_to_date_only_with_its_packages(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
     commit(repository := tmp_path / "repository", "98.0")
     git(tmp_path, "clone", repository, clone := tmp_path / "clone")
-    monkeypatch.setattr(meshinfer, "__file__", str(clone / "meshinfer" / "__init__.py"))
+    monkeypatch.setattr(sources, "_OWN", clone)
     monkeypatch.setattr(sources, "installed_origin", lambda: {"url": clone.as_uri(), "dir_info": {"editable": True}})
+    monkeypatch.setattr(sources, "sysconfig", SimpleNamespace(get_path=lambda _: tmp_path))
+    (tmp_path / locked_install.STAMP).write_bytes(locked_install._digest(clone))
     assert "is up to date" in run()
     commit(repository, "99.0")
-    ran.mkdir()  # makes the trial fail
-    run(code=1)
-    assert "98.0" in (clone / "meshinfer" / "__init__.py").read_text(encoding="utf-8")
-    ran.rmdir()
-    run()
-    assert "99.0" in (clone / "meshinfer" / "__init__.py").read_text(encoding="utf-8")
-    assert (len(json.loads(ran.read_bytes())), ran.with_name("done").exists()) == (2, True)
+    (clone / "meshinfer" / "__init__.py").write_text("mine", encoding="utf-8")
+    assert "git stash" in run(code=1)
+    git(clone, "stash")
+    git(clone, "pull")
+    assert ("has meshinfer 99.0" in run(), json.loads(ran.read_bytes())[3]) == (True, str(clone))
     commit(repository, "100.0"), commit(clone, "99.1")
     assert "has commits that its upstream lacks" in run(code=1)
     git(clone, "checkout", "--detach")
@@ -133,7 +162,8 @@ def test_bad_sources_change_nothing(tmp_path: Path, ran: Path, monkeypatch: pyte
     zipfile.ZipFile(other := tmp_path / "other.whl", "w").close()
     for arguments, reason in (
         ((), "was installed from a kit"),
-        ((write_wheel(tmp_path, "0.1.0"),), "older than this laptop's"),
+        ((write_wheel(tmp_path, "0.1.0"),), "`meshinfer update --back` returns"),
+        ((tmp_path, "--back"), "takes no source"),
         ((write_wheel(tmp_path, "99.0"), "--digest", "1234"), "verifies only another laptop's kit"),
         ((damaged,), "is no intact wheel"),
         ((other,), "holds no release"),
@@ -165,10 +195,10 @@ def test_another_laptops_kit_runs_only_with_its_digest(share: ShareServer, ran: 
     for wrong in (digest[:9], digest[::-1]):
         assert "another digest" in run(address, option, wrong, code=1)
     monkeypatch.setattr(command, "is_terminal", lambda _: True)
-    assert digest in run(address, "--yes", typed="n\n", code=1)
+    assert digest not in run(address, "--yes", typed="y\n", code=1)
     assert not ran.exists()
 
-    run(address, "--yes", typed="y\n")
+    run(address, "--yes", typed=f"{digest.upper()}\n")
     assert ran.read_text(encoding="utf-8").startswith(digest.replace("-", ""))
 
     ran.unlink()
@@ -206,23 +236,6 @@ def test_with_the_same_protocol_only_the_restart_is_noticed():
     assert (len(effects(None, PROTOCOL_VERSION)), len(effects(None, NEXT))) == (0, 1)
 
 
-def test_a_kit_takes_over_the_command_of_the_installation_that_it_replaces(tmp_path: Path, monkeypatch):
-    for name in ("earlier", "other", "kit"):
-        (tmp_path / name / "bin").mkdir(parents=True)
-        (tmp_path / name / "bin" / "meshinfer").touch(0o755)
-    for name in ("earlier", "other"):
-        monkeypatch.setenv("PATH", str(tmp_path / name / "bin"))
-        _redirect_command(tmp_path / "earlier", tmp_path / "kit")
-        assert (tmp_path / name / "bin/meshinfer").samefile(tmp_path / "kit/bin/meshinfer") == (name == "earlier")
-
-
-def test_two_folders_change_places(tmp_path: Path):
-    for name in "ab":
-        (tmp_path / name / name).mkdir(parents=True)
-    exchange(tmp_path / "a", tmp_path / "b")
-    assert sorted(each.relative_to(tmp_path).as_posix() for each in tmp_path.glob("*/*")) == ["a/b", "b/a"]
-
-
 def test_an_agent_of_an_earlier_release_gets_no_command_that_it_may_misread(agent: ScriptedAgent):
     agent.says("/node_id", "a")
     agent.says("/topology", {"nodes": {"a": {"version": f"{meshinfer.__version__}+0000000"}}})
@@ -230,19 +243,3 @@ def test_an_agent_of_an_earlier_release_gets_no_command_that_it_may_misread(agen
     agent.says("/topology", {"nodes": {"a": {"version": "0.9.0+0000000"}}})
     with pytest.raises(Refused, match=r"runs 0\.9\.0, which may delete more"):
         require_updated_agent(agent.url, "", "delete more")
-
-
-def test_a_clone_returns_to_its_release_if_the_installer_fails(
-    tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch
-):
-    commit(upstream := tmp_path / "upstream", "98.0")
-    git(tmp_path, "clone", upstream, clone := tmp_path / "clone")
-    monkeypatch.setattr(meshinfer, "__file__", str(clone / "meshinfer" / "__init__.py"))
-    monkeypatch.setattr(sources, "installed_origin", lambda: {"url": clone.as_uri(), "dir_info": {}})
-    commit(upstream, "99.0")
-    (upstream / "scripts" / "install").write_text("#!/bin/sh\nexit 1", encoding="utf-8")
-    git(upstream, "commit", "-am", "Break the installer")
-    run("--yes", code=1)
-    assert '"98.0"' in (clone / "meshinfer" / "__init__.py").read_text(encoding="utf-8")
-    assert ran.with_name("done").exists(), "the earlier release's installer has restored its dependencies"
-    assert "has meshinfer 99.0" in run("--check")

@@ -1,5 +1,7 @@
 """Commands and installers after the files of a running agent have changed."""
 
+# Needs llama.cpp.
+
 from __future__ import annotations
 
 import io
@@ -18,6 +20,7 @@ import pytest
 from meshinfer.base.build import build_version
 from meshinfer.cli.agents.background import end_agent, environment_of, runs_in_background
 from meshinfer.system.agent_process import ending, start
+from meshinfer.topology.engines import PROFILES
 from meshinfer.transport.home_lock import agent_runs, api_of, build_of, last_port, pid_of
 from tests.e2e.mesh import HTTP, MODEL, PLACE_SECONDS, get, wait_until
 from tests.releases.code import BUNDLED, LAST_RELEASE, ROOT, archive_of_release
@@ -101,6 +104,31 @@ def test_a_busy_agent_restarts_by_itself_and_never_for_a_broken_build(home: Path
     (package / "update.py").unlink()
     assert "Restarting it" in notice(package.parent)
     assert (api_of(home), versions(home)) == (url, [build_version()])
+
+
+@pytest.mark.ci
+@pytest.mark.posix("Windows ends the agent before an update")
+def test_an_agent_in_a_terminal_restarts_with_its_options(home: Path, tmp_path: Path) -> None:
+    package = shutil.copytree(ROOT / "meshinfer", tmp_path / "code" / "meshinfer")
+    path = f"PYTHONPATH={package.parent}{os.pathsep}{os.environ['PYTHONPATH']}"
+    agent = start(home, "--name", "anna", prefix=("env", path, "PYTHONSAFEPATH=1"))
+    with ending(agent.process):
+        (package / "update.py").touch()
+        (release := tmp_path / "release").mkdir()
+        (release / "meshinfer").symlink_to(package)
+        assert "still runs" in run(package.parent, "meshinfer.cli", "update", str(release), "--check").stdout
+        assert "is up to date" in run(package.parent, "meshinfer.cli", "update", str(release)).stdout
+        (node,) = get(agent.url, "/topology")["nodes"].values()
+        assert (node["name"], node["version"], pid_of(home)) == ("anna", build_version(package), agent.process.pid)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["mlx", "llama"])
+def test_the_trial_generates_with_each_engine(home: Path, tmp_path: Path, engine: str) -> None:
+    package = shutil.copytree(ROOT / "meshinfer", tmp_path / "code" / "meshinfer")
+    (package / "engine" / engine / "stage.py").write_text("1 / 0")
+    said = run(package.parent, "meshinfer.cli.updating", "try", code=3).stderr
+    assert f"the trial with {PROFILES[engine].title} has failed" in said
 
 
 @pytest.mark.slow

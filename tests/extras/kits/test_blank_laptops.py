@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from meshinfer.cli.engine.extras import INDEX_VARIABLE
-from meshinfer.system.kit.contents import kit_in
+from meshinfer.system.kit.contents import KitFile, kit_in
 from scripts.windows.environment import ROOT, has_llama, the_environment
 from tests.extras.kits.binaries import check_system
 from tests.extras.kits.laptops import ASK, COMMAND, STICK, DebianLaptop, fat32_stick, small_disk, wine_laptop
@@ -111,17 +111,19 @@ def test_a_failed_update_leaves_the_installation_and_the_next_one_keeps_the_home
 
     (other / numpy.path).write_bytes(b"damaged")
     assert f"{numpy.path} is damaged" in anna.type(INSTALL, other, code=1)
-    (other / "kit.txt").write_bytes(
-        replace(contents, files=tuple(each for each in contents.files if each != numpy)).encode()
-    )
+    (other / numpy.path).write_bytes(b"")  # listed as it is, so that only the installation fails
+    empty = KitFile.of(other / numpy.path, other, numpy.role, numpy.systems)
+    (other / numpy.path).rename(other / (path := numpy.path.replace("/numpy-", "/unknown-")))
+    files = tuple(replace(empty, path=path) if each == numpy else each for each in contents.files)
+    (other / "kit.txt").write_bytes(replace(contents, files=files).encode())
     assert "nothing was changed" in anna.type(INSTALL, other, code=1)
     with small_disk(anna.home / "small"):
         assert "Free some space" in anna.type(f"XDG_DATA_HOME=~/small {INSTALL}", stick, code=1)
     assert "Paris" in anna.type(f"{COMMAND} {shlex.join(ASK)}")
 
-    before = (app / "pyvenv.cfg").stat().st_ino
+    before = (app / "lib").stat().st_ino
     anna.type(f"{INSTALL} --no-keep", stick)
-    assert ((app / "pyvenv.cfg").stat().st_ino != before, (app / "notes.txt").exists()) == (True, True)
+    assert ((app / "lib").stat().st_ino != before, (app / "notes.txt").exists()) == (True, True)
     assert "Paris" in anna.type(f"{COMMAND} leave && {COMMAND} {shlex.join(ASK)}")
     assert join_code.read_bytes() == code
 

@@ -13,7 +13,7 @@ import sys
 import threading
 import zipfile
 from collections.abc import Generator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -38,6 +38,7 @@ from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.node.records.files import read_records, write_records
 from meshinfer.planning.model_card import EngineCard
+from meshinfer.system.environments import packages_of
 from meshinfer.system.kit import installation
 from meshinfer.system.kit.contents import JOIN_CODE, KitContents, KitFile, KitSource, kept_kit, kit_in, publish_kit
 from meshinfer.system.native.llama_kernels import library_name
@@ -172,11 +173,7 @@ def test_an_earlier_release_replaces_neither_a_stick_nor_an_installation(home: P
     publish_kit(replace(write_kit(stick), build="99.0.0+0000000"), stick)
     assert "has a later release" in run(home, "share", "--to", stick, code=1)
 
-    (about := Path(installation.paths_of(tmp_path / "app")["purelib"], "meshinfer-99.0.0.dist-info")).mkdir(
-        parents=True
-    )
-    (about / "METADATA").write_text("Name: meshinfer\nVersion: 99.0.0\n", encoding="utf-8")
-    (tmp_path / "app" / ".meshinfer-made").touch()
+    (packages_of(tmp_path / "app") / "meshinfer-99.0.0.dist-info").mkdir(parents=True)
     with pytest.raises(Refused, match="--downgrade"):
         installation._install(tmp_path / "app", KitSource(str(kept_kit(home))), kept_kit(home), ())
 
@@ -386,46 +383,6 @@ def test_a_bare_python_imports_the_installer():
         f"import sys; sys.path.insert(0, {str(Path(meshinfer.__file__).parents[1])!r}); import {installation.__name__}"
     )
     assert subprocess.run([sys.executable, "-I", "-S", "-c", start], check=False).returncode == 0
-
-
-@pytest.mark.parametrize("failing", [None, 0, 1])
-def test_an_update_keeps_the_users_files_and_a_failed_one_the_old_release(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing: int | None
-):
-    environment, new, old = (tmp_path / name for name in ("app", "app.new", "app.old"))
-    for folder in (environment, new):
-        (folder / "lib").mkdir(parents=True)
-        (folder / "lib" / "release").write_bytes(folder.name.encode())
-        (folder / ".meshinfer-made").touch()
-    (environment / "notes.txt").touch()
-    calls = iter(range(9))
-
-    def rename(source: Path, target: Path) -> None:
-        if next(calls) == failing:
-            raise PermissionError
-        source.rename(target)
-
-    monkeypatch.setattr(installation, "rename", rename)
-    monkeypatch.setattr(os, "sync", lambda: None, raising=False)
-    with pytest.raises(PermissionError) if failing is not None else nullcontext():
-        installation._replace(environment, new, old)
-
-    assert (environment / "lib" / "release").read_bytes() == (b"app.new" if failing is None else b"app")
-    assert ((environment / "notes.txt").exists(), old.exists()) == (True, False)
-
-
-@pytest.mark.parametrize(("installed", "is_kept"), [("1.0", True), ("0.9", False)])
-def test_an_update_keeps_the_cuda_build_of_the_same_mlx(tmp_path: Path, installed: str, is_kept: bool):
-    old, new = (Path(installation.paths_of(tmp_path / name)["purelib"]) for name in ("old", "new"))
-    for site, name, version in ((old, "mlx_cuda_13", installed), (new, "mlx", "1.0")):
-        (about := site / f"{name}-{version}.dist-info").mkdir(parents=True)
-        (about / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n", encoding="utf-8")
-        (about / "RECORD").write_text(f"libmlx.so,,\n{about.name}/METADATA,,\n", encoding="utf-8")
-        (site / "libmlx.so").write_bytes(name.encode())
-
-    installation._keep_cuda_build(tmp_path / "old", tmp_path / "new")
-
-    assert (new / "libmlx.so").read_bytes() == (b"mlx_cuda_13" if is_kept else b"mlx")
 
 
 def break_kit(stick: Path, fault: str, system: str) -> None:
