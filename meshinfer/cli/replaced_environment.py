@@ -38,7 +38,7 @@ _PACKAGES = {LLAMA: (LLAMA_PACKAGE, "diskcache"), VLM: (VLM_PACKAGE,)}
 
 def restore_extras(lib: Path) -> None:
     """Install the extras found in the old environment's `lib`. If one fails, print the command that installs it."""
-    places = (lib / "site-packages", *lib.glob("*/site-packages"))
+    places = (lib / "site-packages", *lib.parent.glob("lib64/*/site-packages"), *lib.glob("*/site-packages"))
     old: dict[str, metadata.Distribution] = {
         canonicalize_name(about.name.partition("-")[0]): metadata.Distribution.at(about)
         for place in places

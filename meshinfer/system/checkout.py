@@ -10,6 +10,8 @@ import zipfile
 from pathlib import Path
 
 from meshinfer.base.errors import Refused
+from meshinfer.system.environments import packages_of, version_in
+from meshinfer.system.locked_install import has_packages_of
 
 _SECONDS = 900.0
 
@@ -36,6 +38,16 @@ def git(clone: Path, *arguments: str, do: str = "without internet, name a kit or
 def commit_of(clone: Path, revision: str) -> str:
     """The commit that `revision` names, or ""."""
     return _run(clone, "rev-parse", "--quiet", "--verify", f"{revision}^{{commit}}").stdout.decode().strip()
+
+
+def installed_commit(clone: Path, environment: Path) -> str:
+    """The commit for which the environment's packages were installed. After `git pull`, that is an earlier checkout."""
+    if not has_packages_of(clone, packages_of(environment)):
+        line = f'__version__ = "{version_in(environment)}"'.encode()
+        for commit in git(clone, "reflog", "--format=%H", "--max-count=20").split()[1:]:
+            if line in _run(clone, "show", f"{commit}:meshinfer/__init__.py").stdout:
+                return commit
+    return commit_of(clone, "HEAD")
 
 
 def export(clone: Path, commit: str, tree: Path) -> Path:

@@ -39,7 +39,7 @@ from meshinfer.system.environments import (
     version_in,
 )
 from meshinfer.system.install_steps import UPDATING, installer_process, run_step, say, succeeds
-from meshinfer.system.locked_install import LOCK, STAMP, has_packages_of
+from meshinfer.system.locked_install import LOCK, STAMP
 from meshinfer.system.windows.stopped_agent import agent_stopped
 
 BACK = "--back"
@@ -208,10 +208,7 @@ def activate(environment: Path) -> bool:
 
 def _update(environment: Path, project: Path, origin: str, clone: str = "", commit: str = "") -> None:
     staged = stage(environment, lambda it: install_project(environment, it, project, is_editable=bool(clone)), origin)
-    earlier = ""
-    if clone:  # after `git pull`, the installed packages belong to the checkout before it
-        is_pulled = not has_packages_of(Path(clone), packages_of(environment))
-        earlier = (is_pulled and checkout.commit_of(Path(clone), "HEAD@{1}")) or checkout.commit_of(Path(clone), "HEAD")
+    if earlier := clone and checkout.installed_commit(Path(clone), environment):
         _copy_bundled(Path(clone), checkout.export(Path(clone), earlier, staged / "earlier"))
     try_and_exchange(environment, staged, UpdateRecord(clone=clone, commit=commit, earlier_commit=earlier))
 

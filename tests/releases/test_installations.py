@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from typer.main import get_command
 
+import meshinfer
 from meshinfer.cli import updating
 from meshinfer.cli.app import app
 
@@ -61,3 +62,9 @@ def test_a_later_installer_learns_the_state_of_the_agent(
     monkeypatch.setenv("MESHINFER_HOME", str(tmp_path))
     updating.main(["state"])
     assert (updating.__name__, json.loads(capsys.readouterr().out)) == ("meshinfer.cli.updating", [False, {}])
+
+
+@pytest.mark.ci
+def test_an_earlier_agent_can_check_this_release_before_it_restarts() -> None:
+    check = "import meshinfer.agent.main, meshinfer.cli.app, meshinfer.base.build as it; print(it.build_version())"
+    assert subprocess.check_output([sys.executable, "-c", check], text=True).startswith(f"{meshinfer.__version__}+")

@@ -79,7 +79,7 @@ def update(
             return
         others = other_laptops(place)
         notes, left = effects(others, offer.protocol), left_behind(others, offer.version, offer.protocol)
-        if offer.home_format > HOME_FORMAT:
+        if offer.home_format > offer.installed.home_format:
             notes.append(f"That release converts {place}, so you cannot go back. Copy that folder first if in doubt.")
         for note in (*notes, *(f"Upgrade step: {each}" for each in ([] if back else offer.upgrade_steps))):
             _say(note)
@@ -139,7 +139,7 @@ def _is_update(offer: Offer, *, is_named: bool, is_back: bool) -> bool:
     if offer.home_format < HOME_FORMAT and (is_back or not is_older):
         raise Refused(f"meshinfer {version} cannot open the home since its conversion", do="wait for a later release")
     if is_update := is_back or not (offer.is_installed or is_older):
-        own = "other files or packages" if version == __version__ else __version__
+        own = "other files or packages" if version == offer.installed.version else offer.installed.version
         out.print(printable(f"{offer.place} has meshinfer {version}, and this laptop has {own}."), soft_wrap=True)
     return is_update
 

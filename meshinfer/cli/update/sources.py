@@ -26,7 +26,7 @@ from meshinfer.base.display import without_login
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.cli.engine.wheels import index_errors
 from meshinfer.models.sources.http_download import download_one, open_client
-from meshinfer.system.checkout import commit_of, export, git, move_checkout
+from meshinfer.system.checkout import commit_of, export, git, installed_commit, move_checkout
 from meshinfer.system.kit.contents import LISTING, KitContents, KitSource, bound_installer, release_of, short_digest
 from meshinfer.system.kit.installation import KIT_SCRIPT, KIT_SHELL, this_system
 from meshinfer.system.locked_install import has_packages_of
@@ -51,6 +51,12 @@ class Offer:
     is_installed: bool = False
     has_digest: bool = False
     """Whether it is another laptop's kit. No other source is compared with a digest."""
+    installed_tree: Path | None = None
+    """The release that it replaces, if `git pull` may have replaced this process's code already."""
+
+    @property
+    def installed(self) -> Offer:
+        return Offer("this laptop", self.installed_tree or _OWN, [])
 
     @property
     def version(self) -> str:
@@ -67,9 +73,10 @@ class Offer:
     @property
     def upgrade_steps(self) -> list[str]:
         """The items under "Upgrade steps" in its changelog, for the releases after this laptop's."""
-        later = _changelog(self.tree).partition(f"\n## {meshinfer.__version__}\n")[0]
+        own, later = (
+            _changelog(it.tree).partition(f"\n## {self.installed.version}\n")[0] for it in (self.installed, self)
+        )
         steps = re.split(r"(?m)^- ", "".join(re.findall(r"(?ms)^### Upgrade steps\n(.*?)(?=^#|\Z)", later)))
-        own = _changelog(_OWN).partition(f"\n## {meshinfer.__version__}\n")[0]
         return [" ".join(each.replace("**", "").split()) for each in steps if each.strip() not in own]
 
     def _find(self, file: str, pattern: str, default: str = "") -> str:
@@ -272,7 +279,8 @@ def _from_clone(clone: Path, scratch: Path, *, is_editable: bool = False) -> Off
     move_checkout(clone, commit := ahead or commit_of(clone, "HEAD"), only_checks=True)
     # `stash create` gives a commit with the user's changes, and leaves them in place.
     tree = export(clone, ahead or git(clone, "stash", "create") or commit, scratch / "tree")
-    return Offer(place, tree, _staged(tree, tree, origin, clone, commit))
+    installed = export(clone, installed_commit(clone, Path(sys.prefix)), scratch / "installed")
+    return Offer(place, tree, _staged(tree, tree, origin, clone, commit), installed_tree=installed)
 
 
 # --- kits -----------------------------------------------------------------------------------------

@@ -30,6 +30,7 @@ from meshinfer.system.windows.installation import add_to_user_path, copy_command
 KIT_SCRIPT = "install.ps1" if IS_WINDOWS else "install.sh"
 KIT_SHELL = ("powershell", "-NoProfile", "-ExecutionPolicy", "Bypass", "-File") if IS_WINDOWS else ("sh",)
 _SETUP = "meshinfer.extras.kits.setup"
+_PIP = ("-m", "pip", "--isolated", "install", "--no-index", "--no-deps", "--no-compile")
 _UNPACKED_FACTOR = 5
 """The disk space that an installation takes at its peak, as a multiple of its wheels' size."""
 
@@ -69,33 +70,18 @@ def _install(environment: Path, source: KitSource, scratch: Path, options: Seque
 
     def install(staged: Path) -> None:
         """Packages of the right version stay, so MLX keeps its CUDA build, which most kits omit."""
-        pip = (
-            "-m",
-            "pip",
-            "--isolated",
-            "--disable-pip-version-check",
-            "install",
-            "--no-index",
-            "--no-deps",
-            "--no-compile",
-        )
         own_pip = os.pathsep.join(str(each) for each in wheels if each.name.startswith("pip-"))
         title = f"Installing meshinfer {contents.build} in {environment}"
-        require(
-            run_step(0.2, title, staged, *pip, *wheels, PYTHONPATH=own_pip, PIP_CONFIG_FILE=os.devnull), "be installed"
-        )
+        errors = run_step(0.2, title, staged, *_PIP, *wheels, PYTHONPATH=own_pip, PIP_CONFIG_FILE=os.devnull)
+        require(errors, "be installed")
         if not succeeds(staged, "-m", _SETUP, "engines", source.place, scratch, environment):
             raise Refused("the new installation does not work (see above), so nothing was changed")
 
     try_and_exchange(environment, stage(environment, install))
-    # The earlier Python stays until the next update, for the previous release.
+    # The earlier Python stays for the previous release. With --replaces, another installation may use the others.
     in_use = {each.resolve() for each in (Path(sys.base_prefix), earlier_python) if each}
-    for python in scratch.parent.glob("python-*"):
-        if (
-            "--replaces" not in options
-            and re.fullmatch(r"python-[0-9a-f]{12}", python.name)
-            and python.resolve() not in in_use
-        ):
+    for python in () if "--replaces" in options else scratch.parent.glob("python-*"):
+        if re.fullmatch(r"python-[0-9a-f]{12}", python.name) and python.resolve() not in in_use:
             shutil.rmtree(python, ignore_errors=True)
     command = "meshinfer" if "--replaces" in options else _provide_command(environment)
     sys.exit(not succeeds(environment, "-m", _SETUP, "home", source.place, scratch, command, *options))

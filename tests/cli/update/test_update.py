@@ -26,7 +26,7 @@ from meshinfer.cli.app import app
 from meshinfer.cli.update import command, others, sources
 from meshinfer.cli.update.others import OtherLaptop, effects, left_behind
 from meshinfer.extras.kits.server import ShareServer
-from meshinfer.system import locked_install
+from meshinfer.system import checkout, locked_install
 from meshinfer.system.kit.contents import KitContents, KitFile, publish_kit
 from meshinfer.system.kit.installation import this_system
 from meshinfer.transport.mesh_key import new_join_code, store_roster
@@ -136,6 +136,7 @@ def test_a_git_url_keeps_its_branch(tmp_path: Path, ran: Path, monkeypatch: pyte
     assert "has meshinfer 100.0" in run("--check")
 
 
+@pytest.mark.ci
 def test_a_clone_is_up_to_date_only_with_its_packages(tmp_path: Path, ran: Path, monkeypatch: pytest.MonkeyPatch):
     commit(repository := tmp_path / "repository", "98.0")
     git(tmp_path, "clone", repository, clone := tmp_path / "clone")
@@ -149,7 +150,8 @@ def test_a_clone_is_up_to_date_only_with_its_packages(tmp_path: Path, ran: Path,
     assert "git stash" in run(code=1)
     git(clone, "stash")
     git(clone, "pull")
-    assert ("has meshinfer 99.0" in run(), json.loads(ran.read_bytes())[3]) == (True, str(clone))
+    monkeypatch.setattr(checkout, "version_in", lambda _: "98.0")
+    assert ("99.0, and this laptop has 98.0" in run(), json.loads(ran.read_bytes())[3]) == (True, str(clone))
     commit(repository, "100.0"), commit(clone, "99.1")
     assert "has commits that its upstream lacks" in run(code=1)
     git(clone, "checkout", "--detach")
