@@ -87,6 +87,8 @@ def copy_environment(environment: Path, copy: Path) -> None:
         (copy / _CONFIG).write_bytes(config)
         return
     packages_of(copy).parent.rename((copy / _PACKAGES).parent)
+    for stale in {*copy.glob("lib/python3.*/")} - {(copy / _PACKAGES).parent}:
+        shutil.rmtree(stale)
     for each in list(metadata.distributions(path=[str(packages_of(copy))])):
         if "\nTag: cp" in (each.read_text("WHEEL") or ""):
             remove_package(each)

@@ -72,6 +72,7 @@ def test_only_our_environment_gets_another_python_and_keeps_what_suits_it(enviro
     add_package(packages_of(environment), "engine", "kept", "py3-none-linux_x86_64")
     add_package(packages_of(environment), "compiled", "stale", "cp310-cp310-linux_x86_64")
     packages_of(environment).parent.rename(environment / "lib" / "python3.10")
+    (environment / "lib" / "python3.1" / "site-packages").mkdir(parents=True)
     (python := program_of(environment, "python")).unlink()
     python.symlink_to("/bin/sh")
     with pytest.raises(Refused, match="did not make"):
@@ -81,6 +82,7 @@ def test_only_our_environment_gets_another_python_and_keeps_what_suits_it(enviro
     copy_environment(environment, copy)
     exchange_contents(environment, copy)
     assert (imported(environment, "engine"), [*packages_of(environment).glob("compiled*")]) == ("kept", [])
+    assert [*environment.glob("lib/*")] == [packages_of(environment).parent]
     exchange_contents(environment, copy)
     assert (python.readlink(), len([*packages_of(environment).glob("compiled*")])) == (Path("/bin/sh"), 2)
 
