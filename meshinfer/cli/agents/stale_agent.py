@@ -30,7 +30,7 @@ from meshinfer.system.services import service_manager
 from meshinfer.system.signals import ask_to_restart
 from meshinfer.transport.home_lock import api_of, build_of, pid_of, restarts_itself
 
-_POLL_SECONDS = 0.2
+_POLL_SECONDS = 1.0
 _BUSY = "It may be serving a request or a pull. {} once it is idle."
 
 
@@ -91,9 +91,12 @@ def _restart(home: Path, running: InstalledBuild, installed: InstalledBuild, has
 
 def _has_restarted(home: Path, agent: psutil.Process, earlier: InstalledBuild) -> bool:
     """Wait for an agent that restarts itself. False if it has become busy instead."""
-    deadline = time.monotonic() + background.LEAVE_SECONDS
+    began = idle_at = time.monotonic()
     with err.status("restarting the agent …"):
-        while build_of(home) == earlier and time.monotonic() < deadline:
+        while build_of(home) == earlier and time.monotonic() < idle_at + background.LEAVE_SECONDS:
+            # The agent first checks the installation, which a slow laptop may take minutes for.
+            if time.monotonic() < began + background.START_SECONDS and not background.is_busy(home):
+                idle_at = time.monotonic()
             time.sleep(_POLL_SECONDS)
         while not api_of(home):
             if not background.is_running(agent):
