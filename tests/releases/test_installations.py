@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from typer.main import get_command
 
+import meshinfer
 from meshinfer.cli import updating
 from meshinfer.cli.app import app
 
@@ -50,8 +51,9 @@ def test_an_earlier_update_command_can_start_the_installer(tmp_path: Path) -> No
     """Only the first step is reached here, which needs a virtual environment."""
     start = "import sys; sys.path.insert(0, sys.argv.pop(1)); from meshinfer.system.staged_update import main; main()"
     command = [sys.executable, "-I", "-S", "-B", "-c", start, ROOT, tmp_path, ROOT, "{}"]
+    (tmp_path / "notes.txt").touch()
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ("cannot be updated" in done.stderr, "pyvenv.cfg" in done.stderr) == (True, True), done.stderr
+    assert f"meshinfer did not make {tmp_path}" in done.stderr
 
 
 def test_a_later_installer_learns_the_state_of_the_agent(
@@ -60,3 +62,9 @@ def test_a_later_installer_learns_the_state_of_the_agent(
     monkeypatch.setenv("MESHINFER_HOME", str(tmp_path))
     updating.main(["state"])
     assert (updating.__name__, json.loads(capsys.readouterr().out)) == ("meshinfer.cli.updating", [False, {}])
+
+
+@pytest.mark.ci
+def test_an_earlier_agent_can_check_this_release_before_it_restarts() -> None:
+    check = "import meshinfer.agent.main, meshinfer.cli.app, meshinfer.base.build as it; print(it.build_version())"
+    assert subprocess.check_output([sys.executable, "-c", check], text=True).startswith(f"{meshinfer.__version__}+")

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 import time
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
@@ -31,10 +32,11 @@ from meshinfer.cli.configuration.settings import kinds
 from meshinfer.cli.configuration.settings_file import VARIABLES, chosen_values, settings_of, stored_api_key
 from meshinfer.cli.output.terminal import Steps, err, printable
 from meshinfer.system.files import move
+from meshinfer.system.native.kernel_progress import StartLimit, build_progress
 from meshinfer.system.network.local_network import DETACHED_VARIABLE, depends_on_terminal
 from meshinfer.system.network.sockets import listen
 from meshinfer.system.privacy import touch_private
-from meshinfer.system.processes import Child, module_command, start_child
+from meshinfer.system.processes import Child, module_command, run_tool, start_child
 from meshinfer.system.services import ServiceManager, service_manager
 from meshinfer.system.signals import ask_to_end, kill_command
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
@@ -43,7 +45,7 @@ from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_
 
 LOG_NAME = "agent.log"
 START_SECONDS = 660.0
-"""Time limit for an agent to start. The first start compiles the CPU kernels, which may take ten minutes."""
+"""Time limit for an agent to start, beside the time in which the CPU kernels compile."""
 DISCOVERY_SECONDS = 5.0
 """How long a command waits for a newly started agent to discover other laptops.
 
@@ -52,10 +54,15 @@ They may have the model, or the memory to run it. A higher value delays the firs
 LEAVE_SECONDS = 60.0
 """How long `end_agent` waits for the agent to exit. Handing over layers and finishing responses takes up to 45 s."""
 LOOK_SECONDS = 0.1
+QUIET_SECONDS = 6.0
+"""How long the mesh must stay idle before a restart, since other laptops' activity is reported up to this late."""
 
 _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
-_SERVICE_POLL_SECONDS = 0.5
+_SERVICE_POLL_SECONDS = _IDLE_POLL_SECONDS = 0.5
+_TRIAL_SECONDS = 300.0
+_TRIAL = "import meshinfer.agent.main, meshinfer.cli.app, meshinfer.base.build as it; print(it.build_version())"
+"""An agent runs this in the release that replaces it, so these names must stay."""
 _PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
 _WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
 _PATH_VARIABLES = (
@@ -160,26 +167,49 @@ def service_of(home: Path) -> ServiceManager | None:
     if not runs_in_background(home) and (arguments := _arguments_of(home)):
         with suppress(MeshinferError):  # this user has no service manager
             manager = service_manager()
-            if manager.command()[1:] == arguments and manager.runs():
+            own = manager.command()[1:]  # an agent that has restarted itself may have added its port
+            if own and own == arguments[: len(own)] and manager.runs():
                 return manager
     return None
 
 
-def restart_agent(home: Path, *, keeps_port: bool = False) -> str:
+def require_start(home: Path, python: str, environment: Mapping[str, str], build: str = "") -> str:
+    """Check that `python` could start an agent, before a working one is ended for it. Returns that agent's build.
+
+    Raises:
+        MeshinferError: the settings are invalid, the build is not `build`, or a package is missing, as after `git pull`.
+    """
+    settings_of(home)
+    try:
+        done = run_tool([python, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env={**environment, "NO_COLOR": "1"}, cwd=home)
+        lines = (done.stderr if done.returncode else done.stdout).strip().splitlines() or ["no message"]
+    except OSError as error:
+        raise Refused(f"{python} does not run ({error}), so the agent goes on", do="install meshinfer again") from error
+    if done.returncode:
+        what = f"this installation cannot start an agent ({lines[-1][:300]}), so the present one goes on"
+        raise Refused(what, do="complete the installation with `meshinfer update`")
+    if build and lines[-1] != build:
+        raise Refused(f"the agent would start with {lines[-1]}", do="end it, and start it with this installation")
+    return lines[-1]
+
+
+def restart_agent(home: Path, *, keeps_port: bool = False, build: str = "") -> str:
     """Stop the background agent or the service gracefully and restart it, with the same environment.
 
-    Returns its URL.
+    Returns its URL. For `build` and the errors, see `require_start`.
 
     With `keeps_port`, a background agent whose API port was chosen automatically keeps that port.
     """
-    settings_of(home)  # validate the settings before stopping the running agent
     with start_lock(home):
         if service := service_of(home):
             with err.status("restarting the service …"):
+                require_start(home, service.command()[0], environment_of(home), build)
                 service.restart()
                 return await_service(service, home)
         environment, port = restart_environment(home), urlsplit(api_of(home) or "").port
         if agent_runs(home):
+            with err.status("checking the installation …"):
+                require_start(home, sys.executable, environment, build)
             end_agent(home)
         return _start(home, environment, port if keeps_port else None)
 
@@ -227,6 +257,16 @@ def is_busy(home: Path) -> bool:
         return True
 
 
+def stays_idle(home: Path, seconds: float) -> bool:
+    """Whether the agent is not busy at any time in the next `seconds`."""
+    deadline = time.monotonic() + seconds
+    while not is_busy(home):
+        if time.monotonic() >= deadline:
+            return True
+        time.sleep(_IDLE_POLL_SECONDS)
+    return False
+
+
 def api_key_of(home: Path) -> str:
     """The API key that the home's agent requires, or ""."""
     given = re.findall(r"\0(?:--api-key[=\0]|--set[=\0]api[-_]key=)([^\0]*)", "\0".join(_arguments_of(home)))
@@ -236,6 +276,8 @@ def api_key_of(home: Path) -> str:
 
 def make_way(home: Path) -> None:
     """Stop the background agent, if any, so that an agent with the user's own options can use the home."""
+    if runs_in_background(home) or service_of(home):  # `service install` restarts the latter
+        require_start(home, sys.executable, os.environ)
     if runs_in_background(home):
         err.print("Taking over from the agent that runs in the background.", style="dim")
         end_agent(home)
@@ -251,7 +293,7 @@ def start_lock(home: Path) -> Generator[None]:
             lock.acquire(timeout=0)
         except filelock.Timeout:
             with err.status("another command is starting the agent …"):
-                lock.acquire(timeout=START_SECONDS)
+                lock.acquire()  # that command has a time limit
     except OSError as error:
         raise BadInput(f"no agent can be started in {home}: {error.strerror or error}") from error
     try:
@@ -262,15 +304,15 @@ def start_lock(home: Path) -> Generator[None]:
 
 def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
     """Wait for a starting agent and return its URL. None if no agent is starting, or if it exits first."""
-    deadline = time.monotonic() + START_SECONDS
+    limit = StartLimit(START_SECONDS)
     with Steps() as steps:
         while (url := api_of(home)) is None and ((process is not None and process.poll() is None) or agent_runs(home)):
-            if time.monotonic() > deadline:
+            if limit.is_over():
                 raise DeadlineExceeded(
                     f"the agent has not started within {START_SECONDS:.0f} s", do=f"see its log: {home / LOG_NAME}"
                 )
             begun = re.findall(r"starting: .*", _log(home)) if process else []
-            steps.tell(begun[-1] if begun else "starting the agent …")
+            steps.tell(begun[-1] if begun else build_progress() or "starting the agent …")
             time.sleep(_POLL_SECONDS)
     return url
 
@@ -287,7 +329,7 @@ def _start(home: Path, environment: Mapping[str, str], earlier_port: int | None 
     paths = {
         name: str(Path(text).expanduser().absolute()) for name in _PATH_VARIABLES if (text := environment.get(name))
     }
-    own = {"MESHINFER_HOME": str(home), "FORCE_COLOR": "0", DETACHED_VARIABLE: "1"}
+    own = {"MESHINFER_HOME": str(home), "FORCE_COLOR": "", DETACHED_VARIABLE: "1"}
     log = home / LOG_NAME
     try:
         _keep_earlier(log)
@@ -362,7 +404,7 @@ def end_agent(place: Path) -> None:
         ) from error
     deadline = time.monotonic() + LEAVE_SECONDS
     with err.status("leaving: moving layers to other nodes, finishing responses …"):
-        while _is_running(agent):
+        while is_running(agent):
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(
                     f"the agent (process {pid}) has not ended after {LEAVE_SECONDS:.0f} s",
@@ -371,7 +413,7 @@ def end_agent(place: Path) -> None:
             time.sleep(LOOK_SECONDS)
 
 
-def _is_running(process: psutil.Process) -> bool:
+def is_running(process: psutil.Process) -> bool:
     """Whether the process still exists. Zombies do not count.
 
     The lock on the home is not a reliable sign: it is released before the process has freed its memory.
@@ -384,12 +426,12 @@ def _is_running(process: psutil.Process) -> bool:
 
 def await_service(manager: ServiceManager, home: Path) -> str:
     """The URL of the agent that the service is starting. Raises MeshinferError if it does not start."""
-    deadline = time.monotonic() + START_SECONDS
+    limit = StartLimit(START_SECONDS)
     while (url := api_of(home)) is None:
         time.sleep(_SERVICE_POLL_SECONDS)
         if not manager.runs():
             raise MeshinferError(f"the agent ended again. {manager.log_tail()}", do=f"its log: `{manager.log}`")
-        if time.monotonic() > deadline:
+        if limit.is_over():
             raise DeadlineExceeded(
                 f"the agent has not started within {START_SECONDS:.0f} s", do=f"`{manager.log}` shows its log"
             )
