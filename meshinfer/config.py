@@ -24,7 +24,7 @@ from meshinfer.system.host import runner_overhead_bytes
 
 # ruff: noqa: RUF009 - `_setting` returns a field, not a shared default
 
-HOME_FORMAT = 1
+HOME_FORMAT = 2
 """Raise it with a migration after which the release before cannot open the home. `meshinfer update` then warns first."""
 PROBE_BYTES_PER_HOUR = 512 * 1024**2
 

@@ -105,6 +105,9 @@ def only_installer(environment: Path) -> Generator[None]:
                 os.lockf(lock.fileno(), os.F_TLOCK, 0)
         except BlockingIOError, PermissionError:
             raise Refused("another installation of meshinfer is running", do="wait for its end") from None
+        for aside in folder.glob(f"*/{LIB}.old"):
+            if not (environment / LIB).exists():  # a kill came between the two renames of an exchange
+                aside.rename(environment / LIB)
         try:
             yield
         finally:

@@ -318,7 +318,7 @@ def test_an_update_works_or_is_undone(tmp_path: Path, laptop: Callable[..., Lapt
     anna.run("meshinfer", "update", "--back", "--yes")
     anna.await_releases(__version__)
     assert build_of(anna.home).version == before[0].version
-    assert "is restored" in anna.run("meshinfer", "update", "--back", "--yes")
+    assert "no earlier release is kept" in anna.run("meshinfer", "update", "--back", "--yes")
     check_stored(anna)
     if is_clone:
         del anna.variables["PIP_NO_INDEX"]

@@ -61,7 +61,11 @@ _PID_NAME = "agent.background"
 _POLL_SECONDS = 0.1
 _SERVICE_POLL_SECONDS = _IDLE_POLL_SECONDS = 0.5
 _TRIAL_SECONDS = 300.0
-_TRIAL = "import meshinfer.agent.main, meshinfer.cli.app, meshinfer.base.build as it; print(it.build_version())"
+_TRIAL = """import sys, meshinfer.agent.main, meshinfer.cli.app
+from meshinfer.base.build import build_version
+from meshinfer.cli.agents.up_options import parse_up_options
+parse_up_options(sys.argv[1:])
+print(build_version())"""
 """An agent runs this in the release that replaces it, so these names must stay."""
 _PYTHON_VARIABLES = ("PYTHONPATH", "PYTHONHOME", "__PYVENV_LAUNCHER__")
 _WORK_GAUGES = ("meshinfer_sessions ", "meshinfer_http_posts_in_progress ")
@@ -173,15 +177,24 @@ def service_of(home: Path) -> ServiceManager | None:
     return None
 
 
-def require_start(home: Path, python: str, environment: Mapping[str, str], build: str = "") -> str:
+def require_start(
+    home: Path, python: str, environment: Mapping[str, str], build: str = "", *, keeps_options: bool = False
+) -> str:
     """Check that `python` could start an agent, before a working one is ended for it. Returns that agent's build.
+
+    With `keeps_options`, that build must also know the options with which the agent was started.
 
     Raises:
         MeshinferError: the settings are invalid, the build is not `build`, or a package is missing, as after `git pull`.
     """
-    settings_of(home)
+    if pid_of(home) != os.getpid():  # an outdated agent may not know the newest settings
+        settings_of(home)
+    words = _arguments_of(home) if keeps_options else []
+    options = words[words.index("up") + 1 :] if "up" in words else []
     try:
-        done = run_tool([python, "-P", "-c", _TRIAL], _TRIAL_SECONDS, env={**environment, "NO_COLOR": "1"}, cwd=home)
+        done = run_tool(
+            [python, "-P", "-c", _TRIAL, *options], _TRIAL_SECONDS, env={**environment, "NO_COLOR": "1"}, cwd=home
+        )
         lines = (done.stderr if done.returncode else done.stdout).strip().splitlines() or ["no message"]
     except OSError as error:
         raise Refused(f"{python} does not run ({error}), so the agent goes on", do="install meshinfer again") from error
@@ -203,7 +216,7 @@ def restart_agent(home: Path, *, keeps_port: bool = False, build: str = "") -> s
     with start_lock(home):
         if service := service_of(home):
             with err.status("restarting the service …"):
-                require_start(home, service.command()[0], environment_of(home), build)
+                require_start(home, service.command()[0], environment_of(home), build, keeps_options=True)
                 service.restart()
                 return await_service(service, home)
         environment, port = restart_environment(home), urlsplit(api_of(home) or "").port

@@ -1,7 +1,7 @@
 """Lets `meshinfer up` become the installed build when a command asks for it, as soon as the mesh is idle.
 
 The process replaces itself, so it keeps its id, terminal, service, options and variables. By then the files of its own
-release may be gone, so everything is imported here.
+release may be gone, so its modules are imported here.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from pathlib import Path
 
 import trio
 
-from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agents import background
 from meshinfer.cli.agents.up_output import log
 from meshinfer.system.processes import replace_process
@@ -32,8 +31,8 @@ class SelfRestart:
             try:
                 while not await trio.to_thread.run_sync(self._is_ready, abandon_on_cancel=True):  # noqa: ASYNC110
                     await trio.sleep(background.QUIET_SECONDS)
-            except MeshinferError as error:
-                log.warning("%s", error)
+            except Exception as error:  # noqa: BLE001 - a failed check must not end a working agent
+                log.warning("the agent cannot restart itself: %s", error)
             else:
                 log.info("restarting, because meshinfer was updated")
                 self.is_due = True
@@ -49,7 +48,7 @@ class SelfRestart:
         if not background.stays_idle(self._home, background.QUIET_SECONDS):
             return False
         self._variables = dict(background.environment_of(self._home))  # `os.environ` has changed since the start
-        background.require_start(self._home, sys.executable, self._variables)
+        background.require_start(self._home, sys.executable, self._variables, keeps_options=True)
         return not background.is_busy(self._home)
 
     def replace_process(self, *options: str) -> None:

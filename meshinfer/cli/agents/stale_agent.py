@@ -67,7 +67,10 @@ def update_agent(home: Path, *, takes_over: bool = False) -> None:
 def _restart(home: Path, running: InstalledBuild, installed: InstalledBuild, has_others: bool) -> str:
     """Restart the agent. If that does not happen now, return when it does, or what the user must do."""
     is_managed = background.runs_in_background(home) or background.service_of(home)
-    can_ask = restarts_itself(home) and running.environment == installed.environment
+    can_ask = restarts_itself(home) and (running.environment, running.python) == (
+        installed.environment,
+        installed.python,
+    )
     if not (is_managed or can_ask):
         return "To restart it, press Ctrl-C in its terminal and repeat `meshinfer up`."
     with err.status("checking that the agent is idle …"):
@@ -80,7 +83,9 @@ def _restart(home: Path, running: InstalledBuild, installed: InstalledBuild, has
             background.restart_agent(home, keeps_port=True, build=installed.version)
             return ""
     if is_idle or running.package != installed.package:
-        background.require_start(home, sys.executable, background.environment_of(home), installed.version)
+        background.require_start(
+            home, sys.executable, background.environment_of(home), installed.version, keeps_options=True
+        )
     if pid := pid_of(home):
         agent = psutil.Process(pid)
         ask_to_restart(pid)

@@ -59,7 +59,9 @@ def update(
     # On Windows, the installer outlives this command.
     with nullcontext(Path(tempfile.mkdtemp())) if IS_WINDOWS and not check else temporary_directory() as scratch:
         if back and last.is_back:
-            _conclude(place, f"meshinfer {__version__} is restored.", only_reports=check)
+            _conclude(
+                place, f"meshinfer {__version__} is installed, and no earlier release is kept.", only_reports=check
+            )
             return
         try:
             offer = (
@@ -81,6 +83,8 @@ def update(
         notes, left = effects(others, offer.protocol), left_behind(others, offer.version, offer.protocol)
         if offer.home_format > offer.installed.home_format:
             notes.append(f"That release converts {place}, so you cannot go back. Copy that folder first if in doubt.")
+        if back:
+            _say("All packages return to their state before the update. Install again what you have added since.")
         for note in (*notes, *(f"Upgrade step: {each}" for each in ([] if back else offer.upgrade_steps))):
             _say(note)
         if check:

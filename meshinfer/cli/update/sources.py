@@ -158,7 +158,7 @@ def _from_origin(scratch: Path) -> Offer:
 def _not_named(wheel: Path) -> Refused:
     """A web page or another account can put a file into a folder such as Downloads."""
     return Refused(
-        f"{wheel} was not named, so it is not installed", do=f"if you trust it, run `meshinfer update {wheel}`"
+        f"{wheel} was not named, so it is not installed", do=f'if you trust it, run `meshinfer update "{wheel}"`'
     )
 
 

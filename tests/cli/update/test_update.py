@@ -40,21 +40,22 @@ pytestmark = pytest.mark.posix("on Windows, the installer outlives the command")
 NEXT = PROTOCOL_VERSION + 1
 
 
-def release(version: str) -> dict[str, str]:
+def release(version: str, home_format: int = command.HOME_FORMAT) -> dict[str, str]:
     """The files of a release whose installer writes its arguments into the home."""
     note = "open(os.environ['MESHINFER_HOME'] + '/ran', 'w').write(json.dumps(sys.argv[1:]))"
     return {
         "meshinfer/__init__.py": f'__version__ = "{version}"\n',
         "meshinfer/wire/codec.py": f"PROTOCOL_VERSION = {NEXT}\n",
+        "meshinfer/config.py": f"HOME_FORMAT = {home_format}\n",
         "meshinfer/cli/update/__init__.py": "",
         "meshinfer/system/staged_update.py": f"import json, os, sys\ndef main(): {note}",
     }
 
 
-def write_wheel(directory: Path, version: str, tag: str = "any") -> Path:
+def write_wheel(directory: Path, version: str, tag: str = "any", home_format: int = command.HOME_FORMAT) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     with zipfile.ZipFile(wheel := directory / f"meshinfer-{version}-py3-none-{tag}.whl", "w") as archive:
-        for name, text in release(version).items():
+        for name, text in release(version, home_format).items():
             archive.writestr(name, text)
     return wheel
 
@@ -92,7 +93,7 @@ def test_a_wheel_beside_the_first_is_installed_only_by_name(tmp_path: Path, ran:
     assert "is up to date" in run("--yes"), "not even a file that has replaced the first is installed"
     wheels = [write_wheel(tmp_path, *each) for each in (("98.0",), ("100.0",), ("101.0", "linux_sparc"))]
     for arguments in (("--yes",), (tmp_path, "--yes")):
-        assert f"run `meshinfer update {wheels[1]}`" in run(*arguments, code=1)
+        assert f'run `meshinfer update "{wheels[1]}"`' in run(*arguments, code=1)
     assert "has meshinfer 100.0" in run(wheels[1], "--check")
     assert not ran.exists()
     run(wheels[1])
@@ -105,9 +106,8 @@ def test_upgrade_steps_and_a_conversion_of_the_home_come_before_the_question(tmp
     log = "".join(
         f"\n## {name}\n### Upgrade steps\n\n- {text}\n\n### Fixed\n\n- A fault.\n" for name, text in sections.items()
     )
-    with zipfile.ZipFile(wheel := write_wheel(tmp_path, "99.0"), "a") as archive:
+    with zipfile.ZipFile(wheel := write_wheel(tmp_path, "99.0", home_format=99), "a") as archive:
         archive.writestr("meshinfer/CHANGELOG.md", log)
-        archive.writestr("meshinfer/config.py", "HOME_FORMAT = 99\n")
     said = run(wheel, code=1)
     assert "you cannot go back" in said
     assert "Upgrade step: Renew the keys. Upgrade step: Free the disk. meshinfer:" in said
@@ -120,7 +120,7 @@ def test_going_back_needs_a_release_that_opens_the_home(tmp_path: Path, ran: Pat
     shutil.unpack_archive(write_wheel(tmp_path, "0.1"), tmp_path / "previous", "zip")
     monkeypatch.setattr(sources, "previous_code", lambda _: tmp_path / "previous")
     assert "has meshinfer 0.1" in run("--back", "--check")
-    monkeypatch.setattr(command, "HOME_FORMAT", 2)
+    monkeypatch.setattr(command, "HOME_FORMAT", command.HOME_FORMAT + 1)
     assert "cannot open the home" in run("--back", "--yes", code=1)
 
 
