@@ -17,14 +17,18 @@ from meshinfer.jobs.local_inputs import delete_inputs, local_inputs
 def stored_data(url: str, api_key: str, home: Path) -> dict[str, Any]:
     """The answer of `GET /stored`, with the inputs of this command's home, which need not be the agent's."""
     found = get(url, api_key, "/stored")
-    found["kinds"]["inputs"] = holding_of(local_inputs(home))
+    agents, own = found["kinds"].get("inputs"), holding_of(local_inputs(home))
+    found["kinds"]["inputs"], found["has_other_inputs"] = own, bool(agents and agents["count"] and agents != own)
     return found
 
 
 def doubts_in(found: dict[str, Any]) -> str:
-    """A sentence about the laptops that may have more, after a space. Empty if there are none."""
+    """Sentences about the places that may have more, after a space. Empty if there are none."""
     away = format_list(found["away"])
-    return f" {away} could not be asked, and may have data of yours. Repeat this when all can be." if away else ""
+    text = f" {away} could not be asked, and may have data of yours. Repeat this when all can be." if away else ""
+    return (
+        text + found["has_other_inputs"] * " The agent's home has inputs of batches too. Repeat this with its --home."
+    )
 
 
 def remove_stored(url: str, api_key: str, home: Path, kinds: Collection[StoredKind] = KINDS, *, yes: bool) -> None:

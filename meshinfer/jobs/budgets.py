@@ -71,6 +71,11 @@ class SenderBudgets:
     def _budget(self, *, is_owners: bool) -> int:
         return self.owners_bytes if is_owners else self.owners_bytes // 2
 
+    def is_spent(self, header: RequestHeader) -> bool:
+        """Whether a further response of this sender would displace one."""
+        account = self._accounts.get(self._sender_of(header))
+        return account is not None and account.total + RESPONSE_BYTES > self._budget(is_owners=account.is_owners)
+
     def refusal(self, header: RequestHeader, charge: int) -> NoRoom | None:
         """Why a new response with this charge cannot be stored, if it cannot."""
         is_owners = (sender := self._sender_of(header)) == self._laptop_id

@@ -17,6 +17,8 @@ BATCH_BYTES = 4 * GIB
 """Size limit for all files and batches on a node. The embeddings of 50,000 texts take about 1 GB."""
 MAX_COPIES = 10_000
 """Maximum number of files and batches on a node. Each costs about 2 KB of overhead, and 2 µs per membership change."""
+_LATE_SECONDS = 600.0
+"""An older copy, as after its origin's restart, displaces no newer one. So it must fit into its sender's budget."""
 BACKLOG_BYTES = 64 * MIB
 """While a disk fails, this much waits in memory to be written. Further responses count as memory only."""
 
@@ -105,6 +107,11 @@ class ResponseTable(CopyTable):
         return self.budgets.refusal(
             header, charge_for(size_bytes, log_bytes) if is_on_disk else charge_for(0, size_bytes)
         )
+
+    def takes(self, update: JournalUpdate, *, is_new: bool, is_awaited: bool = False) -> bool:
+        is_late = is_new and not is_awaited and update.is_ended and update.age_seconds > _LATE_SECONDS
+        is_refused = is_late and self.budgets.is_spent(update.header)
+        return not is_refused and super().takes(update, is_new=is_new, is_awaited=is_awaited)
 
     def charge(self, copy: RequestCopy) -> Iterator[RequestCopy]:
         if copy.journal.is_ended:

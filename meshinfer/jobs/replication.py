@@ -517,6 +517,8 @@ class ReplicatedRequests(DetachedRequests):
         del peer
         request = decode(SummariesRequest, payload)
         self._unseal([request.request_id])
+        if self._storage.is_unreadable and request.is_brief and not (request.request_id or len(self.store)):
+            raise PeerLost("this node cannot read what it has stored")
         return encode(first_page(self._own_summaries(request)))
 
     # --- deletions and expiry -------------------------------------------------------------------

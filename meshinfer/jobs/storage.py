@@ -170,7 +170,7 @@ class DurableStorage(VolatileStorage):
         if count := len(self.hidden()):
             log.warning(
                 "this laptop's %s of another mesh (%d) are hidden until it is a member of that mesh again. "
-                "They expire as usual; `meshinfer leave --wipe` deletes them now, with all others on this laptop",
+                "They expire as usual; `meshinfer stored rm hidden` deletes yours now, and `meshinfer leave --wipe` all",
                 self.noun,
                 count,
             )

@@ -54,6 +54,8 @@ class CacheReport:
     """Bytes freed when the cache was last cleared."""
     replicas: Annotated[tuple[ReplicaReport, ...], sized(0, 64)] = ()
     """How up to date this node's replicas of other seats' KV caches are. The same reports on its card lag up to 4 s."""
+    hidden_bytes: Count = 0
+    """The size of the blocks from other meshes, which `models` omits."""
 
 
 def report_json(report: CacheReport, *, has_cleared: bool) -> dict[str, Any]:
@@ -159,11 +161,16 @@ class CachePrivacy:
         return cleared
 
     def report(self) -> CacheReport:
+        size_bytes = self._store.size_bytes
         models = tuple(
             CachedModel(each.model_id, each.size_bytes, each.blocks, each.snapshots, each.used_at)
             for each in self._store.usage()[:MOST_MODELS]
         )
-        return CacheReport(self.state, self._store.max_bytes, self._limits.max_age_seconds, models, self._freed_bytes)
+        limits, hidden = (
+            (self._store.max_bytes, self._limits.max_age_seconds),
+            size_bytes - sum(each.size_bytes for each in models),
+        )
+        return CacheReport(self.state, *limits, models, self._freed_bytes, hidden_bytes=max(0, hidden))
 
     @staticmethod
     def _read(path: Path) -> _Stored:

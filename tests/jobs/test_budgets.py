@@ -46,6 +46,14 @@ def test_a_sender_loses_only_its_own_oldest(ledger: CopyLedger) -> None:
     assert (kept(owners), len(kept(others))) == ([0, 1, 2, 3, 4, 6, 7], 4)
 
 
+def test_old_copies_that_arrive_late_stay_within_their_senders_budget(ledger: CopyLedger) -> None:
+    old = JournalUpdate(header_of("old", "guest"), JournalVersion(1, NodeId("one")), (), 900, 9, 0, b"", is_ended=True)
+    assert ledger.store.takes(old, is_new=True)
+    fill(ledger, "guest", 4)
+    assert not ledger.store.takes(old, is_new=True)
+    assert ledger.store.takes(replace(old, age_seconds=1), is_new=True)
+
+
 async def test_a_thread_may_ask_for_room(tmp_path: Path) -> None:
     disk = EncryptedTable(CopyDatabase(tmp_path), SavedRows())
     # As an agent's does, this `may_write` works only on the event loop.

@@ -49,6 +49,7 @@ MAY_READ_IT = {
     "runner/seat_process.py": "age of a file",
     "node/cache_control.py": "order of clears and switches: a hybrid logical clock, as for a model's versions",
     "api/admin/keys.py": "expiry of a key, which outlives the agent",
+    "api/admin/stored.py": "the latest date on which hidden blocks expire",
     "cli/commands/stored.py": "the date on which data expires",
     "jobs/local_inputs.py": "age of the input of a batch, which outlives the agent",
     "jobs/outboxes.py": "age of a stored response, which counts a suspend; it is sent as a duration",

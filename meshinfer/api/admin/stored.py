@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
@@ -121,6 +122,8 @@ class StoredApi(Endpoints):
                 models += (
                     _CachedModel(each.size_bytes, each.used_at + report.max_age_seconds) for each in report.models
                 )
+                if report.hidden_bytes and node_id == self._backend.node_id:
+                    models.append(_CachedModel(report.hidden_bytes, time.time() + report.max_age_seconds))
             else:
                 silent.add(node_id)
         return holding_of(models)

@@ -28,7 +28,7 @@ export function Stored() {
 
   const held = Object.keys(KINDS).filter((kind) => answer.kinds[kind]?.count > 0);
   const remove = (kinds) => {
-    if (!confirm(`Delete ${listed(kinds.map((kind) => KINDS[kind]))} on all laptops? Running work is stopped.`)) return;
+    if (!confirm(`Delete ${listed(kinds.map((kind) => KINDS[kind]))}? Running work is stopped.`)) return;
     run(async () => {
       await call("DELETE", `stored?kinds=${kinds}`);
       setDeletions((number) => number + 1);

@@ -36,6 +36,7 @@ class UsageCounts:
     def __init__(self, registry: ModelRegistry, node_id: NodeId) -> None:
         self._registry, self._node_id = registry, node_id
         self._unwritten = defaultdict[str, KeyUsage](KeyUsage)
+        self._called_at: dict[str, int] = {}
         self._counted, self._writing = trio.Event(), trio.Lock()
 
     def count(self, key_id: str, model_id: str, spent: Tally) -> None:
@@ -43,8 +44,10 @@ class UsageCounts:
         self._add(key_id, KeyUsage({month: {model_id: replace(spent, last_used=now)}}))
 
     def note_call(self, key_id: str) -> None:
-        """Record that a key was accepted, whatever for."""
-        self._add(key_id, KeyUsage(called_at=int(time.time())))
+        """Record that a key was accepted, whatever for. Once a minute suffices, or each look at the usage would write it."""
+        if abs((now := int(time.time())) - self._called_at.get(key_id, 0)) >= 60:
+            self._called_at[key_id] = now
+            self._add(key_id, KeyUsage(called_at=now))
 
     def _add(self, key_id: str, usage: KeyUsage) -> None:
         self._unwritten[key_id] += usage
