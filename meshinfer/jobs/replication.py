@@ -537,9 +537,11 @@ class ReplicatedRequests(DetachedRequests):
         await self._storage.save_deletions()
 
     async def _save_tombstones(self) -> bool:
+        is_saved = False
         async with self._saving_tombstones:
             with trio.CancelScope(shield=True):  # the new tombstones are handed out only once
-                return await self._this_node.in_thread(self._tombstones.saving())
+                is_saved = await self._this_node.in_thread(self._tombstones.saving())
+        return is_saved
 
     async def _keep_tombstones_saved(self) -> None:
         while True:

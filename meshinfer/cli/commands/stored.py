@@ -20,7 +20,7 @@ from meshinfer.cli.options import (
 )
 from meshinfer.cli.output.terminal import Table, err, out, print_json, printable, with_home
 from meshinfer.cli.stored_data import doubts_in, remove_stored, stored_data
-from meshinfer.jobs.holdings import KINDS
+from meshinfer.jobs.holdings import KINDS, StoredKind
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
 
@@ -81,7 +81,7 @@ def remove(
 
     if bool(kinds) == is_all or not set(kinds or ()).issubset(KINDS):
         raise typer.BadParameter(f"name either --all or any of {', '.join(KINDS)}", param_hint="KIND")
-    chosen = tuple(kind for kind in KINDS if is_all or kind in (kinds or ()))
+    chosen: list[StoredKind] = [kind for kind in KINDS if is_all or kind in (kinds or ())]
     remove_stored(provide_agent(api, home, api_key), api_key, home_or_default(home), chosen, yes=yes)
 
 

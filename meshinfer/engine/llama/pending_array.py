@@ -81,7 +81,8 @@ class PendingLogits:
         if (table := self._batch.candidates) is None:
             return None
         own = table[self._rows[index]]
-        return LikelyTokens(*own[: 3 * CANDIDATES].reshape(3, -1), own[3 * CANDIDATES :])
+        ids, logits, probabilities = own[: 3 * CANDIDATES].reshape(3, -1)
+        return LikelyTokens(ids, logits, probabilities, own[3 * CANDIDATES :])
 
     def row(self, index: int) -> Floats:
         return self._batch.row(self._rows[index])[: self.shape[1]]

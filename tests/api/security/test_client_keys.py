@@ -108,6 +108,7 @@ async def test_every_route_judges_no_key_a_clients_a_removed_one_and_the_owners(
 
         async def refusal(key: str, method: str, path: str) -> int:
             url = re.sub(r"{\w+}", "unknown", path)
+            url += "?model=smollm2-135m" * (path == "/models/forms")  # planning the whole catalogue takes long
             async with node.client.stream(method, url, json={}, headers=bearer(key)) as response:
                 node.client.cookies.clear()
                 assert response.status_code < 500, (method, path)

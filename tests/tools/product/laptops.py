@@ -26,6 +26,7 @@ from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.extras.simulator.cluster import Cluster, SimNode
 from meshinfer.extras.simulator.engine import FakeSpeed
 from meshinfer.extras.simulator.exact_embedder import embedder_card
+from meshinfer.jobs.quotas import ResponseTable
 from meshinfer.node.dormancy import wake_for_request
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.system.network.peer_account import PeerAccount
@@ -280,6 +281,8 @@ def app_of(node: SimNode) -> ASGIApp:
 
     assert node.services.batches is not None
     node.services.batches.store.limit_bytes = STORE_BYTES
-    node.services.detached.store.budgets.owners_bytes = BUDGET_BYTES
+    responses = node.services.detached.store
+    assert isinstance(responses, ResponseTable)
+    responses.budgets.owners_bytes = BUDGET_BYTES
     backend = AgentBackend(node.services, text_directory, members, remove_model=remove_model, roster=node.roster)
     return make_app(backend, this_node.settings, TextLibrary(lambda _: text), partial(wake_for_request, this_node))

@@ -16,7 +16,7 @@ from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from datetime import datetime
-from itertools import cycle
+from itertools import cycle, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -237,7 +237,9 @@ class AgentGroup[M: OneMachine]:
         if previews[0]["error"]:
             raise AgentGroupError(previews[0]["error"])
         # The planner would use as few nodes as possible, but the tests need a middle stage too.
-        placement = {key: value for key, value in previews[0]["placement"].items() if key != "placement_id"}
+        placement: dict[str, Any] = {
+            key: value for key, value in previews[0]["placement"].items() if key != "placement_id"
+        }
         layers = placement["seats"][-1]["end"]
         cuts = [layers * index // len(nodes) for index in range(len(nodes) + 1)]
         seats = zip(nodes, cuts, cuts[1:], strict=False)
@@ -247,8 +249,8 @@ class AgentGroup[M: OneMachine]:
             placement["seats"] = [{"node_id": node, "rank": rank, **ranks} for rank, node in enumerate(nodes)]
         for seat, engine in zip(placement["seats"], cycle(self.engines), strict=False):
             seat["engine"] = engine
-            if self.gpu:
-                seat["offload"] = {"gpus": [{"device_id": self.gpu, "layers": seat["end"] - seat["start"]}]}
+        for index, (start, end) in enumerate(pairwise(cuts) if self.gpu else ()):
+            placement["seats"][index]["offload"] = {"gpus": [{"device_id": self.gpu, "layers": end - start}]}
         if len(self.engines) == 1:
             placement["forced_engine"] = self.engines[0]
         placement |= {"strategy": self.form.strategy, "channel": self.form.channel}

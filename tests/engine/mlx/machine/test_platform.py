@@ -95,7 +95,7 @@ def write_compiler(directory: Path, body: str) -> Path:
 
 def libraries(directory: Path) -> list[Path]:
     """All that a build has left behind."""
-    return [path for path in directory.iterdir() if path.name != "lock"]
+    return [path for path in directory.iterdir() if path.name not in ("lock", "progress")]
 
 
 # --- building -------------------------------------------------------------------------------------
