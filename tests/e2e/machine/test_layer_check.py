@@ -91,7 +91,8 @@ def test_a_fault_in_batches_moves_the_layers_and_is_named(tmp_path: Path, model_
         assert offers_gpu(mesh.agents["ben"]), "other models still use it"
         status = " ".join(meshinfer("status", home=tmp_path / "anna").stdout.split())
         assert f"ben: {MODEL} does not use Test GPU (Faulty), which computes it wrongly: layer 15 (attention" in status
-        assert "in a batch of" in status
+        # On a busy CPU, the prefill is compared with the GPU's own pieces, of which the last is as small as a batch.
+        assert "in a batch of" in status or "in a prefill of" in status
         assert f"meshinfer engine trust {MODEL}" in status
 
 

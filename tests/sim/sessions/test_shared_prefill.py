@@ -83,7 +83,8 @@ def test_a_standby_shares_a_document_and_a_later_tool_result(model: str) -> None
 
         assert first[0].helper_ids == later[0].helper_ids == (helper.node_id,)
         assert (first[0].cached_tokens, later[0].cached_tokens) == (0, 1502)
-        assert {(step.node_id, step.tokens) for step in steps} == {(decoder.node_id, 1)}
+        assert {step.node_id for step in steps} == {decoder.node_id}
+        assert max(step.tokens for step in steps) <= 3, "a token and its drafts, but no prefill"
         assert len(mesh.fabric.standbys_of(helper.node_id)) == len(decoder.instances()) == 1
 
     play(TimedMesh(PAIR, model=MODELS[model]), scenario)
