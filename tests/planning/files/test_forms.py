@@ -105,10 +105,10 @@ def test_llama_cpp_is_offered_beside_an_idle_gpu(idle_gpu_bytes: int | None, nee
 @pytest.mark.parametrize(
     ("gib", "tag", "bits", "from_disk"),
     [
-        (14, "UD-Q4_K_XL", 0, False),  # with the MTP head
+        (14, "UD-Q4_K_M", 0, False),
         (9.5, "UD-Q3_K_M", 3, False),
         (7.5, "UD-IQ3_XXS", 3, False),
-        (5, "UD-Q4_K_XL", 0, True),
+        (5, "UD-Q4_K_M", 0, True),
     ],
 )
 def test_less_memory_gets_fewer_bits_and_then_the_disk(gib: float, tag: str, bits: int, from_disk: bool) -> None:

@@ -103,7 +103,9 @@ def runners(cluster: Cluster) -> set[int]:
 
 @pytest.mark.parametrize("seconds", [1.5, 4, 90])
 async def test_a_gap_costs_no_weights_and_no_kv_cache(autojump_clock: MockClock, seconds: float) -> None:
-    async with room(settings={"request_stall_seconds": 30.0, "disk_cache": False}) as cluster:
+    """Without drafts, because the positions of rejected ones are computed again."""
+    settings = {"request_stall_seconds": 30.0, "disk_cache": False, "speculative_decoding": False}
+    async with room(settings=settings) as cluster:
         before = runners(cluster)
         cluster.fabric.witness = witness = StepWitness(cluster)
         async with responding(cluster) as response:
