@@ -58,14 +58,15 @@ class InstanceChoice:
             self._requests[instance.instance_id] -= 1
             self._tokens[instance.instance_id] -= tokens
 
-    def pool_wanted(self, instance: Instance, tokens: int) -> int:
+    def pool_wanted(self, instance: Instance, tokens: int, interleaved_tokens: int) -> int:
         """Return the KV pool size needed to admit a new session of `tokens`.
 
         If a slot is free, the session would run alongside this node's other sessions, so their tokens are added.
-        Autoscaled slots do not count, because they are freed later and a grown pool is not.
+        Autoscaled slots do not count, because they are freed later and a grown pool is not. The pool should also
+        hold the `interleaved_tokens` of conversations that take turns with this one, or each would evict the next.
         """
         has_slot = self._requests[instance.instance_id] < instance.placement.concurrency
-        return tokens + self._tokens[instance.instance_id] if has_slot else tokens
+        return tokens + max(self._tokens[instance.instance_id] * has_slot, interleaved_tokens)
 
     def _load(self, instance: Instance) -> float:
         """Return the instance's load: its running and queued sessions per slot.
@@ -153,6 +154,21 @@ MOST_BLOCKS = 16384
 
 All instances' prefix caches together rarely hold more.
 """
+TAKING_TURNS = 16
+TURN_SECONDS = 300.0
+"""A KV pool grows for at most so many conversations that take turns, if each continues within this time.
+
+Raising either lets a batch or an abandoned chat grow the pool.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class _Conversation:
+    prefix: int
+    """The digest of its latest prompt without the last whole block, which the next turn may render differently."""
+    tokens: int
+    instance_id: InstanceId
+    ended_at: float
 
 
 class WarmInstances:
@@ -169,6 +185,29 @@ class WarmInstances:
 
         Keyed by the prefix's digest, in LRU order.
         """
+        self._conversations: list[_Conversation] = []
+        """The latest conversations, the least recently used first."""
+
+    def note_turn(
+        self, model_id: ModelId, prompt: Sequence[int], instance_id: InstanceId, salt: str, now: float
+    ) -> None:
+        """Record that a turn with this prompt has ended."""
+        if prefixes := [*_prefixes(model_id, prompt, salt)][:-1]:
+            others = [each for each in self._conversations if each.prefix not in prefixes]
+            self._conversations = [*others, _Conversation(prefixes[-1], len(prompt), instance_id, now)][-TAKING_TURNS:]
+
+    def interleaved_tokens(
+        self, model_id: ModelId, prompt: Sequence[int], instance_id: InstanceId, salt: str, now: float
+    ) -> int:
+        """The tokens of other conversations on the instance since this one's previous turn: its reuse distance.
+
+        0 for a new conversation.
+        """
+        recent = [each for each in self._conversations if each.instance_id == instance_id]
+        recent = [each for each in recent if now < each.ended_at + TURN_SECONDS]
+        prefixes = {*_prefixes(model_id, prompt, salt)} if recent[1:] else ()
+        since = [*takewhile(lambda each: each.prefix not in prefixes, reversed(recent))]
+        return sum(each.tokens for each in since) if len(since) < len(recent) else 0
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId, salt: str = "") -> None:
         """Record that `instance_id` has prefilled `token_ids`, and so probably has them in its prefix cache."""

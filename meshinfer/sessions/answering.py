@@ -225,7 +225,9 @@ class Answering:
         needed = self.attempts.least_tokens
         model_id, images = self.request.model_id, self.request.workload.images
         is_needed = not instance.placement.serves(needed, images=images)
-        wanted = needed if is_needed else self.placer.choice.pool_wanted(instance, self.attempts.wanted_tokens)
+        turn = model_id, self.request.prompt_ids, instance.instance_id, self.request.cache_salt, trio.current_time()
+        others = self.warm_instances.interleaved_tokens(*turn)
+        wanted = needed if is_needed else self.placer.choice.pool_wanted(instance, self.attempts.wanted_tokens, others)
         if instance.placement.serves(wanted, images=images) or (not is_needed and self.placer.known.is_extra(instance)):
             return instance
         async with self.placer.node_waits.explaining(model_id, needed, unless=(MemoryInUse, PeerLost)):
@@ -456,10 +458,12 @@ class Answering:
             raise
 
     def _remember_prefix(self, instance: Instance) -> None:
-        if self.request.shares_caches:
-            token_ids = (*self.request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
-            self.warm_instances.remember(
-                self.request.model_id, token_ids, instance.instance_id, self.request.cache_salt
+        request, warm = self.request, self.warm_instances
+        if request.shares_caches:
+            token_ids = (*request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
+            warm.remember(request.model_id, token_ids, instance.instance_id, request.cache_salt)
+            warm.note_turn(
+                request.model_id, request.prompt_ids, instance.instance_id, request.cache_salt, trio.current_time()
             )
 
     async def _is_help_due(self, instance: Instance, record: SessionRecord) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from itertools import product
 from typing import Any
 from unittest import mock
 
@@ -118,6 +119,20 @@ def test_a_pool_grows_so_that_a_short_question_runs_beside_a_long_prompt() -> No
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("continues", [True, False])
+def test_a_pool_grows_for_conversations_that_take_turns_and_not_for_single_prompts(continues: bool) -> None:
+    async def scenario(cluster: Cluster) -> None:
+        (node,) = cluster.nodes
+        await trio.sleep(0.01)
+        for turn, client in product(range(2), range(3)):
+            prompt = (client if continues else 3 * turn + client, *range(200 + 20 * turn))
+            request = cluster.request(prompt, 3, deadline_seconds=0, workload=Workload(512, 1))
+            assert await cluster.ask(node, replace(request, shares_caches=True)) == exact_answer(prompt, 7, 3)
+        assert (placement(node).pool_tokens >= 3 * 224) == continues
+
+    simulate(cluster_of(), scenario, 1)
+
+
 def test_the_usable_context_is_served_and_no_more() -> None:
     async def scenario(cluster: Cluster) -> None:
         origin = cluster.nodes[0]
