@@ -13,6 +13,9 @@ likely to branch:
 4. Where this prompt diverges from the cached prompts: the end of the previous response, or of the constant part of a raw prompt.
 5. At growing distances from the end, before an assistant turn if there is one: for an edited message.
 
+A snapshot splits a prefill chunk. Where chunks are large, that costs about a tenth of a second. So there, a new one of
+the kinds 4 and 5 is usually taken only if it saves `WORTH_SECONDS` of prefill beyond an earlier snapshot.
+
 The first stage sends the positions with the session's start and ends prefill chunks there. So all stages take snapshots
 at the same positions.
 """
@@ -40,6 +43,9 @@ LASTING_SNAPSHOTS = 2
 These are normally at the end of the prompt, for the next turn, and at the end of the system prompt, for new chats.
 """
 
+WORTH_SECONDS = 1.0
+"""The prefill time that an optional snapshot must save. Raising it lengthens the wait after an edited message."""
+
 _TAIL_TOKENS = 16
 """If an assistant turn starts this close to the prompt's end, the end-of-prompt snapshot is taken there.
 
@@ -58,7 +64,12 @@ Editing the end of a prompt then recomputes at most about this many times the ch
 
 
 def choose_snapshots(
-    prompt_tokens: int, outline: PromptOutline, held: Collection[int] = (), cached: int = 0, shared: int = 0
+    prompt_tokens: int,
+    outline: PromptOutline,
+    held: Collection[int] = (),
+    cached: int = 0,
+    shared: int = 0,
+    spacing: int = 0,
 ) -> tuple[int, ...]:
     """The positions of a session's snapshots, the most valuable first.
 
@@ -68,10 +79,18 @@ def choose_snapshots(
         held: snapshots that it inherits from the prefix cache.
         cached: length of its cache hit. New snapshots can only be taken from this position on.
         shared: the longest prefix that it shares with a cached sequence.
+        spacing: the fewest tokens that an optional snapshot must save.
     """
     last = prompt_tokens - 1
     end = max((turn for turn in outline.turns if last - _TAIL_TOKENS <= turn <= last), default=last)
-    branch = shared if cached + LEAST_SHARED_TOKENS <= shared < end else cached
+
+    def spaced(position: int, others: Collection[int]) -> int:
+        """`position`, or an earlier snapshot that nearly replaces it."""
+        earlier = max((each for each in (*held, *others) if each <= position), default=0)
+        return earlier if position - earlier < spacing else position
+
+    # A prompt that really diverges is likely to do so again, so that snapshot is never optional.
+    branch = shared if cached + LEAST_SHARED_TOKENS <= shared < end else spaced(cached, ())
     likely = (end, outline.system_end, outline.question_end, branch)
     chosen = [position for position in dict.fromkeys(likely) if LEAST_SHARED_TOKENS <= position <= last]
     turns = [*held, *(turn for turn in outline.turns if turn > cached)]
@@ -81,7 +100,7 @@ def choose_snapshots(
         # Take the earliest candidate in each band of distances from the prompt's end. As the conversation grows, that
         # snapshot falls into the next band and can be reused.
         within = range(max(LEAST_SHARED_TOKENS, end - far + 1), end - near + 1)
-        found = _earliest(turns, within) or _earliest(grid, within)
+        found = spaced(_earliest(turns, within) or _earliest(grid, within), chosen)
         if found and found not in chosen:
             chosen.append(found)
         near, far = far, far * _GROWTH

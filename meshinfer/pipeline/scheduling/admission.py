@@ -31,9 +31,10 @@ from functools import partial
 
 from meshinfer.base.sequences import shared_length
 from meshinfer.pipeline.caching.resume import ResumedSession
-from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, choose_snapshots
+from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, WORTH_SECONDS, choose_snapshots
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.scheduling.batching import MicroBatches
+from meshinfer.pipeline.scheduling.chunk_size import ChunkSize
 from meshinfer.pipeline.scheduling.fair_share import FairShare
 from meshinfer.pipeline.scheduling.pending_steps import PendingSteps
 from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession, WaitingSessions
@@ -75,8 +76,9 @@ class SessionAdmission:
         shares: FairShare,
         images: ImageEncoding,
         pending: PendingSteps,
+        chunks: ChunkSize,
     ) -> None:
-        self._stage, self._pending = stage, pending
+        self._stage, self._pending, self._chunks = stage, pending, chunks
         self._batches, self._shares, self._images = batches, shares, images
         self._pool = KvPool(load.placement.pool_tokens)
         self._max_running = min(load.placement.slots, stage.max_rows)
@@ -287,7 +289,8 @@ class SessionAdmission:
             return ()
         tokens = record.token_ids
         held, shared = kept.snapshot_positions(tokens, record.cache_salt), kept.shared_length(tokens, record.cache_salt)
-        chosen = choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared)
+        spacing = self._chunks.unsplit_tokens(cached, WORTH_SECONDS)
+        chosen = choose_snapshots(len(tokens) - record.emitted, record.outline, held, cached, shared, spacing)
         return tuple(dict.fromkeys(hit_end(record.images, position) for position in chosen))
 
     def _is_kept(self, record: OpenSession, position: int = 0) -> bool:

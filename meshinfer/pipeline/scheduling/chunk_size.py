@@ -141,6 +141,13 @@ class ChunkSize:
         """The token budget of a step that prefills several prompts together, each starting near `position`."""
         return min(self._size(position, is_shared=is_shared), PREFILL_CHUNK_TOKENS)
 
+    def unsplit_tokens(self, position: int, seconds: float) -> int:
+        """How many tokens of a large chunk take at most `seconds`. 0 if chunks are small, and so cheap to split."""
+        token_seconds = self._seconds_per_token(position)[0]
+        if not (token_seconds and self._most_tokens > PREFILL_CHUNK_TOKENS):
+            return 0
+        return min(self._most_tokens, int(seconds / token_seconds))
+
     def _size(self, position: int, *, is_shared: bool) -> int:
         largest = self.most_shared_tokens if is_shared else self._most_tokens
         size: float = largest

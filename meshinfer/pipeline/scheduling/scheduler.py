@@ -145,7 +145,7 @@ class Scheduler:
         else:
             self._obstacle = NO_ROLLBACK if self._in_flight.speculates else SWITCHED_OFF
         self._admission: SessionAdmission = SessionAdmission(
-            load, stage, self._batches, self._shares, images, self._pending
+            load, stage, self._batches, self._shares, images, self._pending, self._chunks
         )
         self._running: Mapping[int, ScheduledSession] = self._admission.running
         self._uncollected: DiskRestore | None = None

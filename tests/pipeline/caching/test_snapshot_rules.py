@@ -153,3 +153,12 @@ def test_random_chats_with_failovers_keep_their_tokens_and_their_memory(seed: in
             assert (
                 table.size_bytes <= table.pool_tokens * table.token_bytes + 4 * table.fixed_bytes + table.snapshot_bytes
             )
+
+
+def test_with_large_chunks_a_short_turn_takes_only_the_snapshot_at_its_end() -> None:
+    held: tuple[int, ...] = ()
+    for end in range(1000, 40_000, 700):
+        chosen = choose_snapshots(end + 1, PromptOutline(), held, end - 600, end - 600, spacing=2048)
+        assert set(chosen) - set(held) == {end}
+        held = chosen
+    assert any(end - 8192 < position <= end - 2048 for position in held), "an edit further back still finds one"
