@@ -155,7 +155,7 @@ MOST_BLOCKS = 16384
 All instances' prefix caches together rarely hold more.
 """
 TAKING_TURNS = 16
-TURN_SECONDS = 300.0
+TURN_SECONDS = 600.0
 """A KV pool grows for at most so many conversations that take turns, if each continues within this time.
 
 Raising either lets a batch or an abandoned chat grow the pool.
@@ -168,7 +168,7 @@ class _Conversation:
     """The digest of its latest prompt without the last whole block, which the next turn may render differently."""
     tokens: int
     instance_id: InstanceId
-    ended_at: float
+    asked_at: float
 
 
 class WarmInstances:
@@ -188,26 +188,21 @@ class WarmInstances:
         self._conversations: list[_Conversation] = []
         """The latest conversations, the least recently used first."""
 
-    def note_turn(
-        self, model_id: ModelId, prompt: Sequence[int], instance_id: InstanceId, salt: str, now: float
-    ) -> None:
-        """Record that a turn with this prompt has ended."""
-        if prefixes := [*_prefixes(model_id, prompt, salt)][:-1]:
-            others = [each for each in self._conversations if each.prefix not in prefixes]
-            self._conversations = [*others, _Conversation(prefixes[-1], len(prompt), instance_id, now)][-TAKING_TURNS:]
-
-    def interleaved_tokens(
+    def take_turn(
         self, model_id: ModelId, prompt: Sequence[int], instance_id: InstanceId, salt: str, now: float
     ) -> int:
-        """The tokens of other conversations on the instance since this one's previous turn: its reuse distance.
+        """Record a request, and return the tokens of the other conversations since its previous turn arrived.
 
-        0 for a new conversation.
+        That is its reuse distance on the instance, which is 0 for a new conversation.
         """
-        recent = [each for each in self._conversations if each.instance_id == instance_id]
-        recent = [each for each in recent if now < each.ended_at + TURN_SECONDS]
-        prefixes = {*_prefixes(model_id, prompt, salt)} if recent[1:] else ()
-        since = [*takewhile(lambda each: each.prefix not in prefixes, reversed(recent))]
-        return sum(each.tokens for each in since) if len(since) < len(recent) else 0
+        if not (prefixes := [*_prefixes(model_id, prompt, salt)])[1:]:
+            return 0
+        known = set(prefixes)
+        recent = [each for each in self._conversations if now < each.asked_at + TURN_SECONDS]
+        since = [*takewhile(lambda each: each.prefix not in known, reversed(recent))]
+        others = [each for each in recent if each.prefix not in known]
+        self._conversations = [*others, _Conversation(prefixes[-2], len(prompt), instance_id, now)][-TAKING_TURNS:]
+        return sum(each.tokens for each in since if each.instance_id == instance_id) if others != recent else 0
 
     def remember(self, model_id: ModelId, token_ids: Sequence[int], instance_id: InstanceId, salt: str = "") -> None:
         """Record that `instance_id` has prefilled `token_ids`, and so probably has them in its prefix cache."""

@@ -226,7 +226,8 @@ class Answering:
         model_id, images = self.request.model_id, self.request.workload.images
         is_needed = not instance.placement.serves(needed, images=images)
         turn = model_id, self.request.prompt_ids, instance.instance_id, self.request.cache_salt, trio.current_time()
-        others = self.warm_instances.interleaved_tokens(*turn)
+        is_turn = self.request.shares_caches and not (self.attempts.is_interrupted or self.attempts.log.emitted)
+        others = self.warm_instances.take_turn(*turn) if is_turn else 0
         wanted = needed if is_needed else self.placer.choice.pool_wanted(instance, self.attempts.wanted_tokens, others)
         if instance.placement.serves(wanted, images=images) or (not is_needed and self.placer.known.is_extra(instance)):
             return instance
@@ -458,12 +459,10 @@ class Answering:
             raise
 
     def _remember_prefix(self, instance: Instance) -> None:
-        request, warm = self.request, self.warm_instances
-        if request.shares_caches:
-            token_ids = (*request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
-            warm.remember(request.model_id, token_ids, instance.instance_id, request.cache_salt)
-            warm.note_turn(
-                request.model_id, request.prompt_ids, instance.instance_id, request.cache_salt, trio.current_time()
+        if self.request.shares_caches:
+            token_ids = (*self.request.prompt_ids, *self.attempts.log.emitted)[: self._routed.position]
+            self.warm_instances.remember(
+                self.request.model_id, token_ids, instance.instance_id, self.request.cache_salt
             )
 
     async def _is_help_due(self, instance: Instance, record: SessionRecord) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from itertools import product
 from typing import Any
 from unittest import mock
 
@@ -123,11 +122,17 @@ def test_a_pool_grows_so_that_a_short_question_runs_beside_a_long_prompt() -> No
 def test_a_pool_grows_for_conversations_that_take_turns_and_not_for_single_prompts(continues: bool) -> None:
     async def scenario(cluster: Cluster) -> None:
         (node,) = cluster.nodes
+
+        async def converse(client: int) -> None:
+            for turn in range(2):
+                prompt = (client if continues else 3 * turn + client, *range(200 + 20 * turn))
+                request = cluster.request(prompt, 3, deadline_seconds=0, workload=Workload(512, 1))
+                assert await cluster.ask(node, replace(request, shares_caches=True)) == exact_answer(prompt, 7, 3)
+
         await trio.sleep(0.01)
-        for turn, client in product(range(2), range(3)):
-            prompt = (client if continues else 3 * turn + client, *range(200 + 20 * turn))
-            request = cluster.request(prompt, 3, deadline_seconds=0, workload=Workload(512, 1))
-            assert await cluster.ask(node, replace(request, shares_caches=True)) == exact_answer(prompt, 7, 3)
+        async with trio.open_nursery() as clients:
+            for client in range(3):
+                clients.start_soon(converse, client)
         assert (placement(node).pool_tokens >= 3 * 224) == continues
 
     simulate(cluster_of(), scenario, 1)
