@@ -47,6 +47,8 @@ def test_the_release_is_that_of_the_pinned_version():
         (UBUNTU_PC, [13, 12]),
         (replace(UBUNTU_PC, glibc=(2, 36)), []),
         (replace(UBUNTU_PC, is_arm=True), []),
+        (replace(UBUNTU_PC, nvidia_gpus=nvidia_pc(550.5, 8.6).nvidia_gpus), [12]),
+        (replace(UBUNTU_PC, nvidia_gpus=nvidia_pc(535.1, 8.6).nvidia_gpus), []),  # it cannot unpack the kernels
         (nvidia_pc(581.1, 8.9, system="win32"), [12]),  # without MLX's runtime
         (nvidia_pc(581.1, 7.5, 13, system="win32"), [12]),  # this driver cannot compile CUDA 13.5's kernels
         (nvidia_pc(620.1, 7.5, 13, system="win32"), [13, 12]),

@@ -56,7 +56,7 @@ BACKENDS = (
                        "78ffa8d39ee0e54108a33b9f81affca3748e4e1d079d7d8b03368ab6986c6c76"),
     ),
     ReleaseBackend(
-        "linux", 12, 5.0, (8.6, 8.9, 12.0), (525, 570),
+        "linux", 12, 5.0, (8.6, 8.9, 12.0), (550, 570),  # CUDA 12.8 compresses its kernels, which needs 550
         ReleaseArchive(f"llama-{TAG}-bin-ubuntu-cuda-12.8-x64.tar.gz", 220_195_495,
                        "cb099350c6a025e67eefaa13f2b67b2dcce53e38a0da22476e070d166ef367ea"),
         ReleaseArchive(f"cudart-llama-{TAG}-bin-ubuntu-cuda-12.8-x64.tar.gz", 594_371_475,
