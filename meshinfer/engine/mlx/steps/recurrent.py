@@ -82,7 +82,7 @@ def cuda_delta_rule(
     *more: Any,
 ) -> tuple[mx.array, ...]:
     """Compute the gated delta rule with MLX's CUDA kernel if that applies, and otherwise in chunks."""
-    has_kernel = mask is None and g.ndim == 3 and k.shape[-1] == v.shape[-1] == _CUDA_KERNEL_WIDTH
+    has_kernel = mask is None and k.shape[-1] == v.shape[-1] == _CUDA_KERNEL_WIDTH
     if has_kernel and all(option is None for option in more):
         return tuple(mx.fast.gated_delta_update(q, k, v, g, beta, state))
     return chunked_delta_rule(own, q, k, v, g, beta, state, mask, *more)

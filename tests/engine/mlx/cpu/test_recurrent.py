@@ -179,8 +179,9 @@ def test_the_chunked_form_for_cuda_gives_what_mlx_lm_gives(case: str) -> None:
     ("width", "has_mask", "is_fused"), [(128, False, True), (128, True, False), (64, False, False)]
 )
 def test_cuda_takes_the_fused_operation_only_where_it_has_a_kernel(width: int, has_mask: bool, is_fused: bool) -> None:
-    q, gate, mask = mx.ones((1, 3, 2, width)), mx.ones((1, 3, 2)), mx.ones((1, 3), mx.bool_) if has_mask else None
-    assert (cuda_delta_rule(lambda *_: (), q, q, q, gate, gate, None, mask) != ()) == is_fused
+    q, beta, mask = mx.ones((1, 3, 2, width)), mx.ones((1, 3, 2)), mx.ones((1, 3), mx.bool_) if has_mask else None
+    for gate in (beta, q):  # for each head, and for each channel
+        assert (cuda_delta_rule(lambda *_: (), q, q, q, gate, beta, None, mask) != ()) == is_fused
 
 
 def test_cuda_leaves_short_steps_and_gates_per_channel_to_the_model() -> None:
