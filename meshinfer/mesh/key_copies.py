@@ -24,7 +24,7 @@ from meshinfer.mesh.addresses import worth_dialling
 from meshinfer.mesh.own_card import MAX_OUTBIDS, OwnCard
 from meshinfer.system.terminal import command_line
 from meshinfer.topology.card import NodeCard
-from meshinfer.transport.owner_identity import IDENTITY_FILE, OWNER_FILE
+from meshinfer.transport.secret_files import IDENTITY_FILE, OWNER_FILE
 from meshinfer.wire.warning_topics import WarningTopic
 
 log = logging.getLogger(__name__)

@@ -12,11 +12,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshinfer.base.errors import BadInput
-from meshinfer.transport.secret_files import read_secret, write_secret
+from meshinfer.transport.secret_files import IDENTITY_FILE, OWNER_FILE, read_secret, write_secret
 
 log = logging.getLogger(__name__)
-
-OWNER_FILE, IDENTITY_FILE = "owner.key", "identity.key"
 
 
 class OwnerIdentity(NamedTuple):

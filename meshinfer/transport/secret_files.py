@@ -17,6 +17,8 @@ from meshinfer.system.privacy import exposure, has_permissions, hide_from_parser
 
 log = logging.getLogger(__name__)
 
+OWNER_FILE, IDENTITY_FILE = "owner.key", "identity.key"
+
 MAX_SECRET_BYTES = 4096
 """The size limit for a secret file. Keys and join codes take under 100 bytes, so a file above the limit is invalid."""
 
@@ -37,11 +39,12 @@ def read_secret(path: Path, max_bytes: int = MAX_SECRET_BYTES) -> bytes | None:
                     path,
                 )
             elif exposed:
+                with_source = f" and {IDENTITY_FILE}, from which it derives" * (path.name == OWNER_FILE)
                 raise BadInput(
                     f"{path} can be read by others ({exposed.found})",
                     expected=exposed.expected,
-                    do=f"run `{exposed.command}` if nobody else had access to this machine; else delete it, "
-                    "and a new one is created",
+                    do=f"run `{exposed.command}` if nobody else had access to this machine; else delete it"
+                    f"{with_source}, and a new one is created",
                 )
             # Hide the file from sandboxed document parsers, in case the user or an older release wrote it.
             hide_from_parsers(path)

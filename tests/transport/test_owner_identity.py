@@ -11,7 +11,8 @@ import pytest
 from meshinfer.base.errors import BadInput
 from meshinfer.transport import secret_files
 from meshinfer.transport.libp2p.identity import load_or_make_identity, replace_identity
-from meshinfer.transport.owner_identity import OWNER_FILE, provide_owner
+from meshinfer.transport.owner_identity import provide_owner
+from meshinfer.transport.secret_files import OWNER_FILE
 
 
 def test_a_full_disk_prevents_a_new_node_identity_but_no_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -24,3 +25,12 @@ def test_a_full_disk_prevents_a_new_node_identity_but_no_start(tmp_path: Path, m
     assert provide_owner(tmp_path, "first") == unsaved
     replace_identity(tmp_path)
     assert provide_owner(tmp_path, "second") == unsaved
+
+
+@pytest.mark.posix("it changes a file's mode")
+def test_an_exposed_secret_is_replaced_only_together_with_its_source(tmp_path: Path) -> None:
+    load_or_make_identity(tmp_path)
+    provide_owner(tmp_path, "first")
+    (tmp_path / OWNER_FILE).chmod(0o644)
+    with pytest.raises(BadInput, match=r"delete it and identity\.key"):
+        provide_owner(tmp_path, "first")

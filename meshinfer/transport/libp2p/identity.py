@@ -17,8 +17,8 @@ from libp2p.peer.id import ID
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import NodeId
-from meshinfer.transport.owner_identity import IDENTITY_FILE, provide_owner
-from meshinfer.transport.secret_files import read_secret, write_secret
+from meshinfer.transport.owner_identity import provide_owner
+from meshinfer.transport.secret_files import IDENTITY_FILE, read_secret, write_secret
 
 IDS_REMEMBERED = 4096
 """The size of each cache that converts between node ids and peer ids: twice the largest supported mesh.

@@ -22,7 +22,7 @@ from meshinfer.jobs.database import BATCHES, DIRECTORIES
 from meshinfer.jobs.journal import ValuePart
 from meshinfer.jobs.local_inputs import KEPT_SECONDS, RECORD_NAME, inputs_directory
 from meshinfer.system.network.peer_account import UNKNOWN_ACCOUNT, PeerAccount
-from meshinfer.transport.owner_identity import OWNER_FILE
+from meshinfer.transport.secret_files import OWNER_FILE
 from tests.sim.membership.test_removal import without_scrypt  # noqa: F401 - a fixture
 from tests.tools.product.laptops import MODELS, OTHER_CODE, HouseholdLaptop, SimHousehold
 from tests.tools.product.promises import found_in, response_text
