@@ -2,7 +2,7 @@
 
 The KV cache is *unified*: all sequences share one pool of cells, as the sessions of an instance share their KV pool.
 With flash attention, a step reads only the cells of its own sequences, so other cached sequences cost no time. The
-exception is q8 on CUDA, where this version of llama.cpp converts the whole used pool to F16 in each step.
+exceptions are Vulkan, which masks the whole used pool, and q8 on CUDA, which converts it to F16 in each step.
 """
 
 from __future__ import annotations

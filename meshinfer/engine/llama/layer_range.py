@@ -69,6 +69,8 @@ class LayerRange:
     """See `Offload.max_decode_rows`."""
     gpus: int = 0
     """How many GPUs have layers."""
+    masks_pool: bool = False
+    """Whether attention gets a mask over the KV pool's whole used part, because Vulkan takes no list of cells."""
 
     @property
     def start(self) -> int:
@@ -222,8 +224,10 @@ def load_range(
         reports.finish()
         owned, library = resources.pop_all(), kernels and kernels.library
         rows = offload.max_decode_rows(layers.lead_in + end - start)
+        on_vulkan = any(each.device_id.startswith("Vulkan") for each in offload.gpus)
+        gpus = len(offload.gpus), on_vulkan
         return LayerRange(
-            model, header, layers, weight_bytes, embedding, absent, owned, maps_table, library, rows, len(offload.gpus)
+            model, header, layers, weight_bytes, embedding, absent, owned, maps_table, library, rows, *gpus
         )
 
 

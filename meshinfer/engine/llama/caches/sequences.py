@@ -9,6 +9,9 @@ state or a sliding window. A cache moves between these states:
 
 Caches without a session (detached caches) are evicted, the least recently used first. So the prefix cache never keeps a
 session from running. A copied cache shares its full-attention cells with the original.
+
+On Vulkan, each step builds and uploads a mask over idle caches too. Once that has cost as much as moving them out and
+back, they are parked, if the RAM is free.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from __future__ import annotations
 import itertools
 import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.engine.interface import Array
@@ -25,6 +28,9 @@ from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.library import failure
 from meshinfer.engine.llama.range_context import ImageBatch, Logits
 from meshinfer.planning.model_card import MTP_SESSIONS, RECORDED_TOKENS
+from meshinfer.system.hardware.memory import available_bytes
+
+_MASK_BYTES = 2
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
@@ -49,6 +55,8 @@ class _Parked:
     """Length of the sequence saved in `state`. The cache may have been truncated since it was saved."""
     snapshot: StateSnapshot | None = None
     """Snapshot to restore when the sequence is loaded back into the context."""
+    is_charged: bool = True
+    """False if it left the pool only for speed. It then still counts as in the pool, whose size limits such caches."""
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
@@ -70,7 +78,7 @@ class KvSequence:
 
     @property
     def size_bytes(self) -> int:
-        return len(self.parked.state) if self.parked else 0
+        return len(self.parked.state) if self.parked and self.parked.is_charged else 0
 
     def copy(self) -> KvSequence:
         return self.table.copy(self)
@@ -108,6 +116,8 @@ class SequenceTable:
         self._clock = itertools.count(1)
         self._pinned: KvSequence | None = None
         self._pinned_length = 0
+        self._masked_bytes, self._next_parking_bytes = 0, 0
+        """The masks over idle caches since a cache last entered the context, and when to consider parking again."""
         self.verified: dict[KvSequence, range] = {}
         """The caches whose latest step can still be truncated, oldest first, with its places in the record (`verify`)."""
         self.spilled: StateSnapshot | None = None
@@ -195,11 +205,27 @@ class SequenceTable:
         """Load `caches` into the context, and free enough cells for `tokens` more tokens."""
         now = next(self._clock)
         self.confirm(caches)
+        if self.context.layers.masks_pool and self._pinned is None:
+            self._park_masked(caches, tokens)
         for cache in caches:
             cache.used_at, cache.current = now, None
             if cache.seq_id is None:
                 self._load(cache, caches)
         self._require_cells(tokens, caches)
+
+    def _park_masked(self, running: Collection[KvSequence], tokens: int) -> None:
+        """Park the idle caches if it pays. The running ones are moved too, because the mask ends at the last used cell."""
+        idle = [each for each in self._in_context() if not (each.is_attached or each in running)]
+        self._masked_bytes += _MASK_BYTES * tokens * sum(each.length for each in idle)
+        if self._masked_bytes <= self._next_parking_bytes:
+            return
+        moved = {each: each.seq_id for each in (*idle, *running) if each.length and each.seq_id is not None}
+        size_bytes = sum(map(self.context.saved_bytes, moved.values()))
+        self._next_parking_bytes = max(size_bytes, 2 * self._masked_bytes)
+        if self._masked_bytes >= size_bytes and 2 * size_bytes <= available_bytes():
+            for cache, seq_id in moved.items():
+                cache.parked = _Parked(self.context.save(seq_id), cache.length, is_charged=False)
+                self._release(cache)
 
     def go_back(self, cache: KvSequence, length: int, snapshot: StateSnapshot | None = None) -> None:
         """Truncate a cache to `length`. Recurrent states and sliding windows are restored from `snapshot`, if given."""
@@ -210,7 +236,7 @@ class SequenceTable:
             self._release(cache)
             cache.parked = None
         elif cache.parked:
-            cache.parked = _Parked(cache.parked.state, cache.parked.cells, snapshot or cache.parked.snapshot)
+            cache.parked = replace(cache.parked, snapshot=snapshot or cache.parked.snapshot)
         elif cache.seq_id is not None and length < cache.length:
             self._cut(cache.seq_id, length, snapshot)
         cache.length = length
@@ -426,6 +452,8 @@ class SequenceTable:
 
     def _hold(self, cache: KvSequence, seq_id: int) -> None:
         cache.seq_id, self._holders[seq_id] = seq_id, weakref.ref(cache)
+        if cache.length:
+            self._masked_bytes = self._next_parking_bytes = 0
 
     def _release(self, cache: KvSequence) -> None:
         self.verified.pop(cache, None)
