@@ -128,6 +128,10 @@ class Engine(Protocol):
         """Prepare a new process for one side of the layer check, and open the model."""
         ...
 
+    def checked_embedder(self, order: CheckOrder, *, is_reference: bool) -> Embedder:
+        """Prepare a new process likewise, and load an embedding model or a reranker."""
+        ...
+
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> EngineStage:

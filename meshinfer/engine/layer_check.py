@@ -62,7 +62,7 @@ _LEAST_CHANGE = 0.1
 
 Otherwise the output's rounding to 16 bits would dominate the error of a layer that changes little.
 """
-_NOT_FINITE = 10.0
+NOT_FINITE = 10.0
 """The error that is reported for NaN or infinity."""
 _SHORT_TOKENS, _PIECE_TOKENS, _STEPS = 16, 64, 8
 _PROMPTS = (2, 4, 6, 8)
@@ -176,11 +176,17 @@ def write_reference(model: CheckedModel, order: CheckOrder, directory: Path) -> 
             if not all(np.isfinite(row).all() for row in rows.values()):
                 raise BadInput("the CPU computes NaN or infinity for these inputs")
         except MeshinferError as error:
-            _report(directory, _skipped(part, error))
+            report(directory, _skipped(part, error))
         else:
-            with (unfinished := directory / "unfinished").open("wb") as file:
-                np.savez(file, positions=list(rows), values=np.stack(list(rows.values())), sensitivity=sensitivity)
-            unfinished.replace(_reference_file(directory, part))
+            values = np.stack(list(rows.values()))
+            save_reference(_reference_file(directory, part), positions=[*rows], values=values, sensitivity=sensitivity)
+
+
+def save_reference(path: Path, **arrays: Any) -> None:
+    """Write the file whole or not at all, because the process is killed at its time limit."""
+    with (unfinished := path.with_name("unfinished")).open("wb") as file:
+        np.savez(file, **arrays)
+    unfinished.replace(path)
 
 
 def _choose_parts(model: CheckedModel, order: CheckOrder) -> list[_Part]:
@@ -236,17 +242,17 @@ def compare_with_reference(model: CheckedModel, order: CheckOrder, directory: Pa
             with model.load(part.start, part.end, part.chunk_tokens) as loaded:
                 errors = _Sequence(loaded, part, order).errors(expected, order.slots)
         except MeshinferError as error:
-            _report(directory, _skipped(part, error))
+            report(directory, _skipped(part, error))
             continue
         usual = _DEEP_TOLERANCE if part.is_deep else TOLERANCE
         result = CheckedPart(part.start, part.end, part.kind, errors, max(usual, _SENSITIVITY_FACTOR * sensitivity))
         if result.wrong:
-            _report(directory, result)
+            report(directory, result)
             continue
         passed |= {*range(part.start, part.end), *[LM_HEAD] * part.has_head}
         known = _features([layers[at] for at in passed if at >= 0])
         passed |= {at for at, layer in enumerate(layers) if layer.features <= known}
-        _report(directory, replace(result, passed=tuple(sorted(passed))))
+        report(directory, replace(result, passed=tuple(sorted(passed))))
 
 
 def _require_room(model: CheckedModel, part: _Part, tokens: int) -> None:
@@ -262,7 +268,7 @@ def _skipped(part: _Part, error: MeshinferError) -> CheckedPart:
     return CheckedPart(part.start, part.end, part.kind, skipped=error.what[:500], may_succeed_later=lacks_memory)
 
 
-def _report(directory: Path, result: CheckedPart) -> None:
+def report(directory: Path, result: CheckedPart) -> None:
     with (directory / RESULTS_FILE).open("ab") as file:
         file.write(msgspec.json.encode(result) + b"\n")
 
@@ -369,4 +375,4 @@ class _Sequence:
                 change = wanted - given * (wanted @ given) / (given @ given)
             size = max(np.linalg.norm(change), _LEAST_CHANGE * np.linalg.norm(wanted), 1e-20)
             error = float(np.linalg.norm(difference) / size)
-            yield min(error, _NOT_FINITE) if np.isfinite(error) else _NOT_FINITE
+            yield min(error, NOT_FINITE) if np.isfinite(error) else NOT_FINITE

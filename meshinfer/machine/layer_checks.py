@@ -6,6 +6,8 @@
 | is another node's, and this node is its backup | runs in advance, so that a failover does not have to wait for it |
 | has only a new chunk size or KV format, or the check has lacked time or memory | runs after the load |
 
+A check that leaves layers without a verdict is repeated at once with short steps. If some still have none, the card says so.
+
 A fault is announced on the node's card before the seat fails. So the usual repair chooses other devices, and origins end
 the responses that the GPU has computed. Every runner starts through `_before_load`, whatever a planner has seen.
 """
@@ -35,7 +37,7 @@ from meshinfer.planning.files.stored_layers import has_files
 from meshinfer.prefix_cache.privacy import CacheReport
 from meshinfer.seats.held_runner import HeldRunner
 from meshinfer.seats.runners import SeatRunners
-from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU, MAX_MODEL_FAULTS, EngineDevice, ModelFault
+from meshinfer.topology.devices import CPU_DEVICE, MAIN_GPU, MAX_DEVICES, MAX_MODEL_FAULTS, EngineDevice, ModelFault
 from meshinfer.topology.engines import profile_of
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.codec import decode, encode
@@ -47,6 +49,8 @@ _WAITING_SECONDS, _LATER_SECONDS = 90.0, 450.0
 """Time limits for comparing a GPU with the CPU, before and after a load. Compiling kernels may take minutes."""
 _SELF_TEST_SECONDS = 3 * _LATER_SECONDS
 """Timeout for another node's GPU self-test, which may wait for a running check, and reruns to confirm an error."""
+_SMALL_TOKENS = 16
+"""The chunk of a check's second attempt. It needs the least memory, and the fewest kernels to compile."""
 _LOOK_SECONDS = 2.0
 _YIELD_SECONDS = 0.25
 """How often a GPU check that uses an idle runner's memory polls for a new session, which cancels the check."""
@@ -96,6 +100,8 @@ class LayerChecks:
         """
         self._faults: list[ModelVerdict] = []
         """The failed GPU checks, as last read from the agent's home directory."""
+        self._unfinished: list[ModelVerdict] = []
+        """The GPU checks that have left layers without a verdict."""
         self._in_force: set[_Fault] = set()
         """All failed GPU checks that concern a current device and a stored or placed model. The card may list fewer."""
         runners.before_load, runners.after_load = self._before_load, self._after_load
@@ -113,6 +119,7 @@ class LayerChecks:
                     await watch.changed()
                 if self._faults:
                     await self._publish()
+                self._name_unchecked()
 
     # --- failovers ------------------------------------------------------------------------------
 
@@ -149,7 +156,7 @@ class LayerChecks:
                 card = (await node.model_cards.get(placement.model_id)).card
                 path = await node.seat_path(placement, placement.seats.index(seat), lambda _done, _total: None)
                 check = partial(self._check, device, self._order(placement, seat, gpu.device_id, path), placement)
-                layer_bytes = card.weight_bytes(seat.start, seat.end, gpu.arithmetic) // seat.layers
+                layer_bytes = _part_bytes(placement, seat, card.weight_bytes(seat.start, seat.end, gpu.arithmetic))
                 if not await self._check_if_room(check, [gpu], layer_bytes):
                     return False
         return True
@@ -160,7 +167,7 @@ class LayerChecks:
         """Check the seat's GPUs on untested layers, also in a failover. Raises EngineFault for a faulty GPU."""
         devices = self._gpus_of(placement, seat)
         for device_id, device in devices.items():
-            if not placement.embedder and await self._is_unchecked(device, placement, seat):
+            if await self._is_unchecked(device, placement, seat):
                 order = self._order(placement, seat, device_id, await files())
                 self._cancel_later_checks()
                 await self._check(device, order, placement, delays_load=True)
@@ -189,12 +196,12 @@ class LayerChecks:
             # Handle a fault that was found while this runner was starting.
             if verdict.is_faulty:
                 self._fail_seats(placement.model_digest, device_id, verdict)
-            elif not (verdict.fault or is_covered or placement.embedder):
+            elif not (verdict.fault or is_covered):
                 check, gpus = (
                     partial(self._check, device, order, placement),
                     self._this_node.own_card().gpus_of(placement, seat),
                 )
-                while not await self._check_if_room(check, gpus, held.weight_bytes // seat.layers):
+                while not await self._check_if_room(check, gpus, _part_bytes(placement, seat, held.weight_bytes)):
                     pass
 
     async def _check_if_room(
@@ -248,7 +255,8 @@ class LayerChecks:
         # Check batched decode even if the model starts with one sequence slot, because slots are added on demand.
         slots = max(run.slots, run.max_concurrency)
         engine = placement.engine_of(seat)
-        return CheckOrder(str(path), engine, device_id, seat.start, seat.end, chunk_tokens, slots, run.kv_format)
+        order = CheckOrder(str(path), engine, device_id, seat.start, seat.end, chunk_tokens, slots, run.kv_format)
+        return replace(order, embedder=placement.model_id) if placement.embedder else order
 
     async def _verdict(self, device: TriedDevice, placement: Placement) -> ModelVerdict:
         return await self._this_node.in_thread(
@@ -264,21 +272,26 @@ class LayerChecks:
             if verdict.fault or (verdict.tried and (device, placement.model_digest, order) in self._finished):
                 return
             passed = verdict.passed if _sizes(order) in verdict.sizes else ()
-            began, seconds = trio.current_time(), _WAITING_SECONDS if delays_load else _LATER_SECONDS
-            result = await self._runners.probe_gate.start(
-                partial(self.ports.check, replace(order, passed=passed), seconds)
-            )
-            outcome = result.fault or "; ".join(f"{part.kind}: {part.skipped or 'passed'}" for part in result.parts)
-            log.info(
-                "checked %s with %s in %.1f s: %s",
-                device.name,
-                placement.model_id,
-                trio.current_time() - began,
-                outcome,
-            )
+            seconds = _WAITING_SECONDS if delays_load else _LATER_SECONDS
+            result = await self._compare(device, replace(order, passed=passed), placement, seconds)
             if result.is_final and not result.fault:
                 self._finished.add((device, placement.model_digest, order))
-            await self._record(device, order, placement, result, has_delayed_load=delays_load)
+            verdict = await self._record(device, order, placement, result, has_delayed_load=delays_load)
+            if not (verdict.fault or _layers_of(placement, order) <= {*verdict.passed}):
+                small = replace(order, chunk_tokens=_SMALL_TOKENS, slots=1, passed=verdict.passed)
+                result = await self._compare(device, small, placement, seconds / 2)
+                await self._record(device, small, placement, result, has_delayed_load=delays_load)
+
+    async def _compare(
+        self, device: TriedDevice, order: CheckOrder, placement: Placement, seconds: float
+    ) -> DeviceCheck:
+        began = trio.current_time()
+        result = await self._runners.probe_gate.start(partial(self.ports.check, order, seconds))
+        outcome = result.fault or "; ".join(f"{part.kind}: {part.skipped or 'passed'}" for part in result.parts)
+        log.info(
+            "checked %s with %s in %.1f s: %s", device.name, placement.model_id, trio.current_time() - began, outcome
+        )
+        return result
 
     async def _record(
         self,
@@ -288,7 +301,7 @@ class LayerChecks:
         result: DeviceCheck,
         *,
         has_delayed_load: bool = False,
-    ) -> None:
+    ) -> ModelVerdict:
         # Shield this from cancellation: a fault fails the seat, which cancels the task that runs this code.
         with trio.CancelScope(shield=True):
             before = await self._verdict(device, placement)
@@ -296,7 +309,7 @@ class LayerChecks:
             # If a GPU check after the load lacked memory, its layers count as untested. The check is then repeated
             # before the next load, when the memory is free.
             if has_delayed_load or result.is_final:
-                tried |= {*range(order.start, order.end), *[LM_HEAD] * (order.end == placement.layer_count)}
+                tried |= _layers_of(placement, order)
             verdict = replace(
                 before,
                 passed=tuple(sorted({*before.passed, *result.passed})),
@@ -304,10 +317,11 @@ class LayerChecks:
                 sizes=tuple(sorted({*before.sizes, *[_sizes(order)] * bool(result.passed)})),
                 fault=result.fault or before.fault,
                 may_have_spoilt=before.may_have_spoilt or (bool(result.fault) and await self._may_have_run(placement)),
+                skipped=next((part.skipped for part in result.parts if part.skipped), ""),
             )
             await self._this_node.in_thread(partial(self.ports.verdicts.keep, verdict))
-            if result.fault:
-                await self._publish()
+            await self._publish()
+        return verdict
 
     async def _may_have_run(self, placement: Placement) -> bool:
         """Whether this node may already have computed some of the model's KV cache.
@@ -330,6 +344,8 @@ class LayerChecks:
         async with self._publishing:
             node, stored = self._this_node, await self._this_node.in_thread(self.ports.verdicts.checks)
             self._faults = [each for each in stored if each.is_faulty and node.settings.check_gpus]
+            self._unfinished = [each for each in stored if each.notice and node.settings.check_gpus]
+            self._name_unchecked()
             cards = node.mesh.topology().nodes
             held = {each.digest for card in cards for each in (*card.models, *card.parts, *card.rank_parts)}
             held |= {each.model_digest for card in cards for each in card.placements}
@@ -353,6 +369,20 @@ class LayerChecks:
             for fault, verdict in current.items():
                 if fault not in before:
                     await self._react(fault, verdict)
+
+    def _name_unchecked(self) -> None:
+        """List on the card each GPU that has a seat of a model, but no verdict on it."""
+        own = self._this_node.own_card()
+        running = {
+            (placement.model_digest, device)
+            for placement in (own.placements if self._unfinished else ())
+            for seat in placement.seats
+            if seat.node_id == own.node_id
+            for device in self._gpus_of(placement, seat).values()
+        }
+        notices = tuple(each.notice for each in self._unfinished if (each.model_digest, each.device) in running)
+        if notices[:MAX_DEVICES] != own.unchecked_gpus:
+            self._this_node.announce(unchecked_gpus=notices[:MAX_DEVICES])
 
     async def _react(self, fault: _Fault, verdict: ModelVerdict) -> None:
         log.warning("%s", verdict.warning)
@@ -408,9 +438,14 @@ class LayerChecks:
         return CheckReply(tuple(reports[:64]))
 
 
-def _layers_of(placement: Placement, seat: Seat) -> set[int]:
+def _layers_of(placement: Placement, seat: Seat | CheckOrder) -> set[int]:
     """The layers to check on a seat's GPU: all of them, as llama.cpp uploads even layers in RAM for a prefill."""
     return {*range(seat.start, seat.end), *[LM_HEAD] * (seat.end == placement.layer_count)}
+
+
+def _part_bytes(placement: Placement, seat: Seat, weight_bytes: int) -> int:
+    """The weights that a check loads at once."""
+    return weight_bytes if placement.embedder else weight_bytes // seat.layers
 
 
 def _seat_error(verdict: ModelVerdict) -> str:

@@ -91,6 +91,17 @@ class ModelVerdict:
     """Whether the user trusts the device with this model, so that it is neither checked nor avoided."""
     may_have_spoilt: bool = False
     """Whether the faulty device may have computed some of what is now in the model's prefix cache."""
+    skipped: str = ""
+    """Why the latest check left some layers without a verdict."""
+
+    @property
+    def notice(self) -> str:
+        """The user's notice that some layers have no verdict, or an empty string."""
+        if self.fault or self.is_overruled or {*self.tried} <= {*self.passed}:
+            return ""
+        what = f"{self.device.name} is not known to compute {self.model_id} rightly, because its check did not finish"
+        do = f"try `meshinfer doctor --self-test --model {self.model_id}` when memory is free"
+        return str(MeshinferError(f"{what} ({self.skipped[:200]})" if self.skipped else what, do=do))[:640]
 
     @property
     def is_faulty(self) -> bool:

@@ -176,15 +176,21 @@ def _template(file: Path) -> str:
 
 
 def _layers(directory: Path, *, is_reference: bool) -> str:
-    from meshinfer.engine.layer_check import compare_with_reference, write_reference  # noqa: PLC0415 - loads NumPy
+    from meshinfer.engine import embedder_check, layer_check  # noqa: PLC0415 - loads NumPy
 
     order = msgspec.json.decode((directory / ORDER_FILE).read_bytes(), type=CheckOrder)
-    model = find_engine(order.engine).checked_model(order, is_reference=is_reference)
+    engine = find_engine(order.engine)
+    model = None if order.embedder else engine.checked_model(order, is_reference=is_reference)
     while not (is_reference or (directory / START_FILE).exists()):
         if not directory.exists():
             raise BadInput("the check was abandoned")
         pause(0.05)
-    (write_reference if is_reference else compare_with_reference)(model, order, directory)
+    if model:
+        (layer_check.write_reference if is_reference else layer_check.compare_with_reference)(model, order, directory)
+    else:
+        side = embedder_check.write_reference if is_reference else embedder_check.compare_with_reference
+        with engine.reporting_out_of_memory():
+            side(engine.checked_embedder(order, is_reference=is_reference), order, directory)
     return json.dumps({"checked": True})
 
 

@@ -354,6 +354,8 @@ class CardDevices:
     """The CPU and the GPUs on which some engine computes. Read them with `main_device` and `devices_of`."""
     device_faults: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = ()
     """For each device that is not used because it has failed: what happened, and what to do."""
+    unchecked_gpus: Annotated[tuple[Annotated[str, sized(0, 640)], ...], sized(0, MAX_DEVICES)] = ()
+    """A notice for each GPU that runs a model although its layer check gave no verdict."""
     gpu_interruptions: Count = 0
     """How often macOS recently interrupted the node's GPU.
 

@@ -76,6 +76,8 @@ class CardChanges(TypedDict, total=False):
     device_faults: tuple[str, ...]
     # Written by `machine.devices`; `machine.node_probes` adds their speeds, and `machine.layer_checks` their faults
     devices: tuple[Device, ...]
+    # Written by `machine.layer_checks`
+    unchecked_gpus: tuple[str, ...]
     # Written by `placement.moves.group_delays`
     group_delays: tuple[GroupDelay, ...]
     # Written by `machine.disk_probe`

@@ -211,6 +211,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "engines": list(card.engines),
         "devices": [_device_to_json(card, device) for device in card.engine_devices if device is not main],
         "device_faults": list(card.device_faults),
+        "unchecked_gpus": list(card.unchecked_gpus),
         "model_faults": [
             {**asdict(each), "device_id": "" if device is main else device.device_id}
             for device in card.engine_devices

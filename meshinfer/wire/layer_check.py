@@ -49,6 +49,8 @@ class CheckOrder:
 
     The second run uses other random inputs than the first.
     """
+    embedder: str = ""
+    """The model's id, if it is an embedding model or a reranker, which is checked whole (`engine.embedder_check`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,22 @@ def test_each_fault_is_named_by_its_layer_and_step(tmp_path: Path, monkeypatch: 
         assert results[name].fault.endswith(step), name
 
 
+@pytest.mark.ci
+@linux_only
+@pytest.mark.parametrize("name", ["modernbert", "qwen3-reranker"])
+def test_an_embedder_is_checked_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str):
+    from tests.engine.embedding.references import write_tiny
+    from tests.engine.embedding.test_llama import MODELS, converted
+
+    converted(write_tiny(tmp_path / "source", name), *MODELS[name], tmp_path / "model").close()
+    order = replace(ORDER, model_path=str(tmp_path / "model"), end=MODELS[name][1]["block_count"], embedder=name)
+    fault = plug_in(tmp_path, monkeypatch)
+    sound = trio.run(check_device, order, 120.0)
+    assert (sound.fault, sound.passed) == ("", {LM_HEAD, *range(order.end)})
+    fault.write_text("chunks 0")
+    assert trio.run(check_device, order, 120.0).fault.endswith("in a batch of 16")
+
+
 @linux_only
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "later"), [("abort 0", False), ("full 0", True), ("hang 0", True)])

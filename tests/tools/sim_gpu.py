@@ -25,6 +25,8 @@ class SimGpu:
     is_faulty: bool = False
     can_be_checked: bool = True
     lacks_memory: bool = False
+    most_tokens: int = 2**20
+    """A check with a larger chunk lacks memory."""
     driver: str = "1"
     checks: list[CheckOrder] = field(default_factory=list[CheckOrder])
     """The checks that have ended."""
@@ -42,7 +44,7 @@ class SimGpu:
     async def _check(self, order: CheckOrder, _seconds: float) -> DeviceCheck:
         await trio.sleep(self.seconds)
         self.checks.append(order)
-        if self.lacks_memory:
+        if self.lacks_memory or order.chunk_tokens > self.most_tokens:
             return DeviceCheck((CheckedPart(1, 2, "layer 1", skipped="memory is short", may_succeed_later=True),))
         if not self.can_be_checked:
             return DeviceCheck((CheckedPart(order.start, order.end, "layer 1", skipped="there is no reference"),))

@@ -74,8 +74,6 @@ class LayerCheckApi(Endpoints):
         instance = next((each for each in self._backend.instances() if each.instance_id == named), None)
         if instance is None:
             raise unknown_instance(named)
-        if instance.placement.embedder:
-            raise Refused("embedding models and rerankers cannot be checked", do="name a language model")
         if instance.state != "ready":
             raise Refused(f"{instance.placement.model_id} is {instance.state}", do="wait until it is ready")
         nodes = {each: CheckedNode(node_id=each, devices=[], error="") for each in instance.placement.node_ids}

@@ -195,6 +195,7 @@ class NodeAnswer(TypedDict):
     pinned: NotRequired[list[str]]
     devices: NotRequired[list[dict[str, Any]]]
     device_faults: NotRequired[list[str]]
+    unchecked_gpus: NotRequired[list[str]]
     model_faults: NotRequired[list[dict[str, Any]]]
     disk_use: NotRequired[dict[str, int] | None]
     transfers: NotRequired[list[dict[str, Any]]]

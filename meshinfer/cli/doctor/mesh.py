@@ -81,6 +81,9 @@ def findings(
         if not (has_checked_firewall and node_id == here):  # the local checks have reported this node's faults
             text, _, do = fault.rpartition(". ")
             found.append(Finding("gpu", f"{name_of(node_id, nodes)}: {text}", do, "notice"))
+    for node_id, node in nodes.items():
+        for text, _, do in (each.rpartition(". ") for each in node.get("unchecked_gpus", ())):
+            found.append(Finding("gpu", f"{name_of(node_id, nodes)}: {text}", do, "notice"))
     found += [
         Finding("gpu", f"{name_of(node_id, nodes)}: {fault['what']}", fault["do"], "notice")
         for node_id, node in nodes.items()

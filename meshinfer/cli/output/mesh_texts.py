@@ -166,9 +166,9 @@ def warn_of_models(answer: Any, laptop: str) -> bool:
 
 
 def gpu_faults(node: Mapping[str, Any]) -> list[str]:
-    """The warnings about a node's GPUs that fail with every model, or with a specific one."""
+    """The warnings about a node's GPUs that fail with every model or with a specific one, or have no verdict."""
     of_models = (MeshinferError(each["what"], do=each["do"]) for each in node.get("model_faults", ()) if each["what"])
-    return [*node.get("device_faults", ()), *map(str, of_models)]
+    return [*node.get("device_faults", ()), *map(str, of_models), *node.get("unchecked_gpus", ())]
 
 
 def reduced_text(instance: Mapping[str, Any]) -> str:

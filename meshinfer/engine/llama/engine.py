@@ -95,6 +95,13 @@ class LlamaEngine(Engine):
 
         return LlamaCheckedModel(order, is_reference=is_reference)
 
+    def checked_embedder(self, order: CheckOrder, *, is_reference: bool) -> Embedder:
+        choose_gpus(only_cpu=is_reference or order.device_id == CPU_DEVICE)
+        from meshinfer.engine.llama.embedding.embedder import LlamaEmbedder
+        from meshinfer.engine.llama.machine.checked_model import load_checked
+
+        return LlamaEmbedder(load_checked(order, order.start, order.end, is_reference=is_reference))
+
     def load(
         self, load: LoadSeat, progress: Callable[[int, int, int], None], files_pending: Callable[[], bool]
     ) -> LlamaStage:

@@ -119,12 +119,16 @@ class MlxEngine(Engine):
         return measured, try_memory(memory_bytes) if memory_bytes else None
 
     def checked_model(self, order: CheckOrder, *, is_reference: bool) -> CheckedModel:
-        if is_reference:
-            choose_reference(without_kernels=order.device_id == CPU_DEVICE)
-        platform = _prepared()
+        platform = _prepared_for(order, is_reference=is_reference)
         from meshinfer.engine.mlx.machine.checked_model import MlxCheckedModel
 
         return MlxCheckedModel(order, platform)
+
+    def checked_embedder(self, order: CheckOrder, *, is_reference: bool) -> Embedder:
+        platform = _prepared_for(order, is_reference=is_reference)
+        from meshinfer.engine.mlx.embedding.embedder import load_embedder
+
+        return load_embedder(Path(order.model_path), order.embedder, platform)
 
     def load(self, load: LoadSeat, progress: LoadObserver, files_pending: Callable[[], bool]) -> MlxStage:
         platform = _prepared()
@@ -242,6 +246,12 @@ class MlxEngine(Engine):
 
         if load.working_bytes and not _prepared().is_cpu:
             bound_queued_work(self._loaded_bytes + self._tower_bytes + load.working_bytes)
+
+
+def _prepared_for(order: CheckOrder, *, is_reference: bool) -> Platform:
+    if is_reference:
+        choose_reference(without_kernels=order.device_id == CPU_DEVICE)
+    return _prepared()
 
 
 def _prepared() -> Platform:

@@ -230,9 +230,23 @@ async def test_a_check_that_cannot_run_is_no_verdict_and_delays_only_one_load(au
         await home.ask()
         await home.unload()
         await home.ask()
-        await trio.sleep(2 * CHECK_SECONDS)
-        assert home.checks() == 4  # each node's own seat, and the one for which it is the backup
+        await trio.sleep(4 * CHECK_SECONDS)
+        assert home.checks() == 8  # each node's own seat and the one for which it is the backup, at two sizes
         assert not any(map(faults, home.cluster.nodes))
+        for card in home.cluster.nodes[0].services.this_node.mesh.topology().nodes:
+            (notice,) = card.unchecked_gpus
+            assert all(each in notice for each in ("a simulated GPU", MODEL.model_id, "there is no reference"))
+        await home.unload()
+        assert not any(each.services.this_node.own_card().unchecked_gpus for each in home.cluster.nodes)
+
+
+async def test_a_check_that_lacks_memory_finds_the_fault_with_short_steps(autojump_clock: MockClock):
+    async with household(3) as home:
+        node = await first_holder(home)
+        home.gpu(node).is_faulty, home.gpu(node).most_tokens = True, 16
+        await home.ask()
+        assert faults(node) == [MODEL.digest]
+        assert node not in home.holders()
 
 
 async def test_the_setting_switches_the_check_off(autojump_clock: MockClock):

@@ -59,18 +59,22 @@ class LlamaCheckedModel:
 
     @contextmanager
     def load(self, start: int, end: int, tokens: int) -> Generator[LoadedPart]:
-        order, directory = self._order, Path(self._order.model_path)
-        if self._is_reference:
-            layers = load_range(directory, start, end, repacks=lambda _: False, maps_weights=True)
-        elif order.device_id == CPU_DEVICE:
-            layers = load_range(directory, start, end, repacks=repacks, kernels=kernel_choice())
-        else:
-            layers = load_range(directory, start, end, Offload((DeviceLayers(order.device_id, end - start),)))
+        order = self._order
+        layers = load_checked(order, start, end, is_reference=self._is_reference)
         with closing(layers):
             sequences = _SEQUENCES if CacheTraits.of(layers).shares_pool else 1
             size = ContextSize(tokens + _FURTHER_CELLS, sequences, tokens, _LOGIT_ROWS, order.kv_format)
             with closing(Context(layers, size)) as context:
                 yield _LoadedLayers(layers, context)
+
+
+def load_checked(order: CheckOrder, start: int, end: int, *, is_reference: bool) -> LayerRange:
+    directory = Path(order.model_path)
+    if is_reference:
+        return load_range(directory, start, end, repacks=lambda _: False, maps_weights=True)
+    if order.device_id == CPU_DEVICE:
+        return load_range(directory, start, end, repacks=repacks, kernels=kernel_choice())
+    return load_range(directory, start, end, Offload((DeviceLayers(order.device_id, end - start),)))
 
 
 class _LoadedLayers:
