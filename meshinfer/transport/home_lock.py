@@ -38,6 +38,7 @@ LAST_PORT = "agent.port"
 
 _LOCK, _PID, _API, _MODELS = "agent.lock", "agent.pid", "agent.api", "agent.models"
 _BUILD, _LOOPBACK_API, _RESTARTS = "agent.build", "agent.loopback", "agent.restarts"
+_RETURNING = "agent.returning"
 
 _homes: dict[str, Path] = {}
 """Maps each API URL that this process has looked up with `api_of` to its agent's home directory."""
@@ -65,7 +66,7 @@ def one_agent(home: Path, models: Path | None = None) -> Generator[None]:
     except OSError as error:
         raise _unusable(home, error) from error
     try:
-        for note in (_API, _LOOPBACK_API, _MODELS):
+        for note in (_API, _LOOPBACK_API, _MODELS, _RETURNING):
             _forget(home / note)  # may be left over from a killed agent
         if models is not None:
             _write_status(home / _MODELS, str(models.absolute()))
@@ -108,6 +109,21 @@ def agent_runs(home: Path) -> bool:
     except OSError as error:
         raise _unusable(home, error) from error
     lock.release()
+    return False
+
+
+def note_return(home: Path) -> None:
+    """Record that this process is about to release `home`, replace its program, and lock it again."""
+    _write_status(home / _RETURNING, str(os.getpid()))
+
+
+def is_returning(home: Path) -> bool:
+    """Whether the process that has called `note_return` still lives, and has not locked `home` again."""
+    import psutil  # noqa: PLC0415 - takes 30 ms, and every command imports this module
+
+    with suppress(OSError, ValueError, psutil.Error):
+        process = psutil.Process(int(_pid(home / _RETURNING)))
+        return process.status() != psutil.STATUS_ZOMBIE and process.create_time() < (home / _RETURNING).stat().st_mtime
     return False
 
 

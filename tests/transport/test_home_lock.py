@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import re
+import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -11,6 +13,7 @@ import pytest
 
 from meshinfer.base.errors import BadInput
 from meshinfer.config import default_home
+from meshinfer.transport import home_lock
 from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, note_api, one_agent, pid_of
 
 FULL = Path("/dev/full")
@@ -87,3 +90,17 @@ def test_loopback_replaces_a_lost_address_of_an_api_on_all_interfaces(
     with one_agent(tmp_path):
         note_api(tmp_path, noted, loopback)
         assert api_of(tmp_path) == found
+
+
+def test_a_home_is_reserved_while_its_agent_replaces_its_program(tmp_path: Path) -> None:
+    with home_lock.one_agent(tmp_path):
+        home_lock.note_return(tmp_path)
+    assert home_lock.is_returning(tmp_path)
+    with home_lock.one_agent(tmp_path):
+        assert not home_lock.is_returning(tmp_path)
+    subprocess.run(
+        [sys.executable, "-c", f"import {home_lock.__name__} as it, pathlib; it.note_return(pathlib.Path())"],
+        cwd=tmp_path,
+        check=True,
+    )
+    assert not home_lock.is_returning(tmp_path), "a process that has ended does not return"

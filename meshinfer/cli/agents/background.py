@@ -39,7 +39,7 @@ from meshinfer.system.privacy import touch_private
 from meshinfer.system.processes import Child, module_command, run_tool, start_child
 from meshinfer.system.services import ServiceManager, service_manager
 from meshinfer.system.signals import ask_to_end, kill_command
-from meshinfer.transport.home_lock import agent_runs, api_of, make_home, models_of, pid_of
+from meshinfer.transport.home_lock import agent_runs, api_of, is_returning, make_home, models_of, pid_of
 
 # ruff: noqa: PLC0415 - `meshinfer up` imports this module before its first message, and trio is slow to import
 
@@ -319,7 +319,9 @@ def _await_agent(home: Path, process: Child[bytes] | None = None) -> str | None:
     """Wait for a starting agent and return its URL. None if no agent is starting, or if it exits first."""
     limit = StartLimit(START_SECONDS)
     with Steps() as steps:
-        while (url := api_of(home)) is None and ((process is not None and process.poll() is None) or agent_runs(home)):
+        while (url := api_of(home)) is None and (
+            (process is not None and process.poll() is None) or is_returning(home) or agent_runs(home)
+        ):
             if limit.is_over():
                 raise DeadlineExceeded(
                     f"the agent has not started within {START_SECONDS:.0f} s", do=f"see its log: {home / LOG_NAME}"

@@ -16,6 +16,7 @@ from meshinfer.cli.agents import background
 from meshinfer.cli.agents.up_output import log
 from meshinfer.system.processes import replace_process
 from meshinfer.system.signals import handle_restart_requests
+from meshinfer.transport.home_lock import note_return
 
 
 class SelfRestart:
@@ -35,6 +36,7 @@ class SelfRestart:
                 log.warning("the agent cannot restart itself: %s", error)
             else:
                 log.info("restarting, because meshinfer was updated")
+                note_return(self._home)  # so that no command starts another agent meanwhile
                 self.is_due = True
                 leave()
 
