@@ -21,6 +21,7 @@ from meshinfer.planning.defaults import DEFAULT_CONCURRENCY, DEFAULT_CONTEXT_TOK
 from meshinfer.prefix_cache.limits import MAX_AGE_SECONDS, CacheLimits
 from meshinfer.system.file_names import typed_path
 from meshinfer.system.host import runner_overhead_bytes
+from meshinfer.topology.engines import PROFILES
 
 # ruff: noqa: RUF009 - `_setting` returns a field, not a shared default
 
@@ -417,7 +418,7 @@ class Settings:
     )
     """Format of the KV cache of models that this node loads: `f32`, `f16` or `q8`. `auto`: f16, or q8 if the model or the
     context does not fit otherwise."""
-    engine: Literal["auto", "mlx", "llama"] = _setting(
+    engine: str = _setting(
         "auto",
         aliases=("engines",),
         variable="MESHINFER_ENGINE",
@@ -497,7 +498,7 @@ class Settings:
 
     def offered_engines(self, extras: Collection[str]) -> tuple[str, ...]:
         """The engines that a node with these extras offers."""
-        installed = ("mlx", "llama") if "llama" in extras else ("mlx",)
+        installed = (each.name for each in PROFILES.values() if not each.extra or each.extra in extras)
         return tuple(each for each in installed if self.engine in {"auto", each})
 
     @property

@@ -29,6 +29,7 @@ from meshinfer.cli.output.terminal import show_details
 from meshinfer.cli.shell_completion import mesh_models
 from meshinfer.config import Settings, default_home
 from meshinfer.system.file_names import checked_path, typed_path
+from meshinfer.topology.engines import ENGINE_CHOICES, parse_engine_choice
 from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.transport.home_lock import api_of
 
@@ -274,8 +275,6 @@ def kv_choice(text: str) -> str:
 
 
 def engine_choice(text: str) -> str:
-    from meshinfer.topology.engines import parse_engine_choice  # noqa: PLC0415 - loads msgspec, which `--help` avoids
-
     try:
         return parse_engine_choice(text) or "auto"
     except BadInput as error:
@@ -358,9 +357,9 @@ EngineOption = Annotated[
     str | None,
     typer.Option(
         "--engine",
-        metavar="auto|mlx|llama",
+        metavar="|".join(ENGINE_CHOICES),
         parser=engine_choice,
-        autocompletion=lambda: ["auto", "mlx", "llama"],
+        autocompletion=lambda: ENGINE_CHOICES,
         help="Use only this engine: MLX or llama.cpp. auto: MLX, unless llama.cpp is needed or measured to be clearly faster.",
         show_default="auto",
     ),

@@ -8,7 +8,7 @@ are opaque outside the engine: they are passed on, but never computed with. They
 the engine waits for the GPU only when it needs a result. Between processes they are plain buffers
 (`wire.frames.Tensor`).
 
-An engine and its stages are used by one thread. `tests/engine/test_conformance.py` checks every engine in `ENGINES`.
+An engine and its stages are used by one thread. `tests/engine/test_conformance.py` checks every registered engine.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from meshinfer.base.errors import BadInput
-from meshinfer.topology.engines import DEFAULT_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from meshinfer.prefix_cache.blocks import KvBlock, Payload
     from meshinfer.topology.activation_encoding import ActivationEncoding
     from meshinfer.wire.embeddings import EmbedderInput
+    from meshinfer.wire.found_devices import FoundDevice
     from meshinfer.wire.frames import Frame, Tensor
     from meshinfer.wire.images import Image, ImageLayout
     from meshinfer.wire.layer_check import CheckOrder
@@ -40,9 +41,6 @@ if TYPE_CHECKING:
     from meshinfer.wire.runner_control import LoadSeat
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
     from meshinfer.wire.steps import StepControl
-
-ENGINES = {"mlx": "meshinfer.engine.mlx.engine:MlxEngine", "llama": "meshinfer.engine.llama.engine:LlamaEngine"}
-"""The import path of each engine's class, by engine name. An engine's module is imported only when it is used."""
 
 Array = Any
 """An engine's opaque array type.
@@ -63,9 +61,9 @@ def find_engine(name: str = DEFAULT_ENGINE) -> Engine:
     Raises:
         BadInput: there is no such engine.
     """
-    if name not in ENGINES:
-        raise BadInput(f"unknown engine {name!r}", expected=" or ".join(ENGINES))
-    return pkgutil.resolve_name(ENGINES[name])()
+    if name not in PROFILES:
+        raise BadInput(f"unknown engine {name!r}", expected=" or ".join(PROFILES))
+    return pkgutil.resolve_name(PROFILES[name].code)()
 
 
 # --- an engine ------------------------------------------------------------------------------------
@@ -89,6 +87,13 @@ class Engine(Protocol):
 
     def choose_gpus(self, *, only_cpu: bool) -> None:
         """Select the GPUs that this process sees, before it computes. The default engine keeps its main device."""
+
+    def find_devices(self) -> Sequence[FoundDevice]:
+        """The devices among which an offloading engine divides a seat. The default engine lists none."""
+        return ()
+
+    def try_device(self, device_id: str) -> None:
+        """Run tiny models on one of those devices. Raises EngineFault if it computes wrongly."""
 
     def prepare(self) -> ComputeDevice:
         """Import the library and initialise the device, so that a spare runner can load a seat without delay."""

@@ -16,7 +16,7 @@ import msgspec
 
 from meshinfer.base.ids import parse_model_id
 from meshinfer.engine.interface import find_engine
-from meshinfer.engine.mlx.machine.cuda import choose_gpus, spare_the_gpu
+from meshinfer.engine.mlx.machine.cuda import spare_the_gpu
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.filenames import TENSOR_USES
 from meshinfer.models.formats.gguf import stored_gguf
@@ -72,22 +72,17 @@ def accelerator() -> str:
     )
 
 
-def devices(*, only_cpu: bool) -> str:
-    choose_gpus(only_cpu=only_cpu)
-    from meshinfer.engine.llama.machine.devices import find_devices
-    from meshinfer.engine.llama.machine.trial import try_device
-
-    found = find_devices()
+def devices(engine_name: str, *, only_cpu: bool) -> str:
+    (engine := find_engine(engine_name)).choose_gpus(only_cpu=only_cpu)
+    found = engine.find_devices()
     with suppress(OSError):  # Skip the trial if its test models cannot be written, as on a full disk.
-        try_device(CPU_DEVICE)
+        engine.try_device(CPU_DEVICE)
     return msgspec.json.encode(found).decode()
 
 
-def trial(device_id: str) -> str:
-    choose_gpus(only_cpu=False)
-    from meshinfer.engine.llama.machine.trial import try_device
-
-    try_device(device_id)
+def trial(engine_name: str, device_id: str) -> str:
+    (engine := find_engine(engine_name)).choose_gpus(only_cpu=False)
+    engine.try_device(device_id)
     return json.dumps({"works": True})
 
 

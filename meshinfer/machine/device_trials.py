@@ -15,19 +15,19 @@ its other devices meanwhile.
 HANGS = f"it computed nothing within {TRIAL_SECONDS:.0f} s"
 
 
-async def run_trial(device_id: str) -> str:
-    """Test a GPU by running tiny models in llama.cpp. Returns the failure message, or "" if it works.
+async def run_trial(engine: str, device_id: str) -> str:
+    """Test a GPU by running an engine's tiny models. Returns the failure message, or "" if it works.
 
     Raises:
         MeshinferError: the trial is inconclusive, for example because a game holds all of the GPU's memory.
     """
     # Retry once, because a suspend can make a trial fail.
-    return await _try_once(device_id) and await _try_once(device_id)
+    return await _try_once(engine, device_id) and await _try_once(engine, device_id)
 
 
-async def _try_once(device_id: str) -> str:
+async def _try_once(engine: str, device_id: str) -> str:
     try:
-        done = await run_engine(["trial", device_id], TRIAL_SECONDS)
+        done = await run_engine(["trial", device_id, "--engine", engine], TRIAL_SECONDS)
     except OSError as error:
         raise MeshinferError(f"its process cannot be started: {error}") from error
     if done is None:

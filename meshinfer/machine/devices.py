@@ -1,7 +1,7 @@
-"""Publishes llama.cpp's devices and their memory pools on this node's card.
+"""Publishes an offloading engine's devices and their memory pools on this node's card.
 
 A short-lived process lists the devices, because the agent loads no engine, and because a GPU's driver may crash or
-hang. In that case a second process lists only the CPU. Devices are listed at start-up, and whenever llama.cpp is
+hang. In that case a second process lists only the CPU. Devices are listed at start-up, and whenever the engine is
 installed or replaced by another build. A GPU is offered once it has passed its trial, and until it fails
 (`verdicts`).
 
@@ -43,14 +43,14 @@ from meshinfer.system.processes import last_line
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.card_changes import CardChanges, CardUpdate
 from meshinfer.topology.devices import CPU_DEVICE, MAIN_POOL, MAX_DEVICES, RAM_POOL, EngineDevice, MemoryPool, listed
-from meshinfer.topology.engines import profile_of
+from meshinfer.topology.engines import PROFILES, engine_title, profile_of
 from meshinfer.wire.found_devices import FoundDevice
 
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 2.0
 ANSWER_SECONDS = 60.0
-"""Time limit for listing llama.cpp's devices. It takes about a second, and a few more for each GPU that sleeps."""
+"""Time limit for listing the devices. It takes about a second, and a few more for each GPU that sleeps."""
 START_SECONDS = 20.0
 """How long the agent waits for the device list before it serves requests.
 
@@ -62,7 +62,7 @@ _RETRIES = Backoff(30.0)
 The delay doubles, because a broken driver stays broken.
 """
 _TRIALS_SECONDS = 15.0
-"""How long to wait for the GPUs' self-tests before announcing any of llama.cpp's devices.
+"""How long to wait for the GPUs' self-tests before announcing any of the engine's devices.
 
 A model that is loaded before a GPU's test ends does not use that GPU.
 """
@@ -78,14 +78,14 @@ reading.
 """
 
 
-async def ask_devices(only_cpu: bool) -> tuple[FoundDevice, ...]:
-    """The devices that llama.cpp finds.
+async def ask_devices(engine: str, only_cpu: bool) -> tuple[FoundDevice, ...]:
+    """The devices that the engine finds.
 
     Raises:
         MeshinferError: its process has failed, crashed or hung.
     """
     try:
-        done = await run_engine(["devices", *(["--only-cpu"] if only_cpu else [])], ANSWER_SECONDS)
+        done = await run_engine(["devices", "--engine", engine, *(["--only-cpu"] if only_cpu else [])], ANSWER_SECONDS)
     except OSError as error:
         raise MeshinferError(f"its process cannot be started: {error}") from error
     if done is None:
@@ -98,18 +98,20 @@ async def ask_devices(only_cpu: bool) -> tuple[FoundDevice, ...]:
 
 
 async def find_devices(
-    ask: Callable[[bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices,
+    engine: str,
+    ask: Callable[[str, bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices,
 ) -> tuple[tuple[FoundDevice, ...], MeshinferError | None]:
-    """Return llama.cpp's working devices, with a warning if it failed to start the GPUs or does not work at all."""
+    """Return the engine's working devices, with a warning if it failed to start the GPUs or does not work at all."""
+    title = engine_title(engine)
     try:
-        return await ask(False), None
+        return await ask(engine, False), None
     except MeshinferError as error:
         why = error.what
     try:
-        what = f"llama.cpp uses only the CPU, because it failed to start the GPUs ({why})"
-        return await ask(True), MeshinferError(what, do="update the GPU's driver, then restart meshinfer")
+        what = f"{title} uses only the CPU, because it failed to start the GPUs ({why})"
+        return await ask(engine, True), MeshinferError(what, do="update the GPU's driver, then restart meshinfer")
     except MeshinferError as error:
-        return (), MeshinferError(f"llama.cpp does not work here ({error.what})", do="run `meshinfer engine install`")
+        return (), MeshinferError(f"{title} does not work here ({error.what})", do="run `meshinfer engine install`")
 
 
 def device_rules(settings: Settings, *, is_further: bool = False) -> DeviceRules:
@@ -133,14 +135,14 @@ class DevicePorts:
     announce: CardUpdate
     rules: Callable[[], DeviceRules]
     measure: Callable[[EngineDevice, str], Awaitable[None]]
-    """Measures a device with the given llama.cpp build and publishes its speeds on the card, until cancelled."""
-    ask: Callable[[bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices
+    """Measures a device with the given build of its engine and publishes its speeds on the card, until cancelled."""
+    ask: Callable[[str, bool], Awaitable[tuple[FoundDevice, ...]]] = ask_devices
     build: Callable[[str], str] = installed_build
     ram: Callable[[], tuple[int, int]] = lambda: (total_bytes(), available_bytes() + children_bytes())
     """Returns the total RAM and the part available to runners. Like `rules` and `build`, it blocks."""
     trials: Verdicts | None = None
     """The stored results of the devices' self-tests. With None, all devices count as working."""
-    run_trial: Callable[[str], Awaitable[str]] = run_trial
+    run_trial: Callable[[str, str], Awaitable[str]] = run_trial
 
 
 class NodeDevices:
@@ -148,9 +150,11 @@ class NodeDevices:
 
     def __init__(self, settings: Settings, ports: DevicePorts) -> None:
         self._settings, self._ports = settings, ports
+        offloading = [each.name for each in PROFILES.values() if each.offloads]
+        self._engine = settings.engine if settings.engine in offloading else offloading[0]
         self._build = ""
         self._chosen: tuple[EngineDevice, ...] = ()
-        """The llama.cpp devices that this node would offer to planners if all of them passed their self-tests."""
+        """The devices that this node would offer to planners if all of them passed their self-tests."""
         self._working: dict[str, trio.CancelScope] = {}
         """For each working device, the cancel scope of the task that offers it and measures its speed."""
         self._warnings: dict[str, MeshinferError] = {}
@@ -187,11 +191,11 @@ class NodeDevices:
         )
 
     def tried(self, device_id: str) -> TriedDevice | None:
-        """The key under which a device's self-test result is stored, or None if llama.cpp lists no such device."""
+        """The key under which a device's self-test result is stored, or None if the engine lists no such device."""
         return next((TriedDevice.of(each, self._build) for each in self._chosen if each.device_id == device_id), None)
 
     def give_up(self, device_id: str, why: str) -> None:
-        """Stop offering a device at once, and record a ban. If it is the CPU, llama.cpp is not offered at all."""
+        """Stop offering a device at once, and record a ban. If it is the CPU, the engine is not offered at all."""
         if self._ports.trials and (device := self.tried(device_id)) and (probe := self._working.pop(device_id, None)):
             self._warn(device_id, self._ports.trials.ban(device, why).warning)
             probe.cancel()
@@ -202,7 +206,7 @@ class NodeDevices:
         self._ports.announce(devices=listed([self._ports.card().main_device]), pools=())
 
     async def run(self) -> None:
-        """Keep the card up to date with the installed llama.cpp build and the free memory, until cancelled."""
+        """Keep the card up to date with the engine's installed build and the free memory, until cancelled."""
         while True:
             build = await self._read_build()
             await self._list_devices(build)
@@ -225,7 +229,7 @@ class NodeDevices:
         while True:
             if self._ports.trials:
                 await self._wait_until_working(device, self._ports.trials)
-            log.info("llama.cpp computes on %s", device.name)
+            log.info("%s computes on %s", engine_title(self._engine), device.name)
             self._warnings.pop(device.device_id, None)
             with trio.CancelScope() as self._working[device.device_id]:
                 self._announce()
@@ -239,9 +243,9 @@ class NodeDevices:
             verdict = await trio.to_thread.run_sync(partial(trials.verdict, tried))
             if verdict is None and not device.is_cpu:  # listing the devices has already tested the CPU
                 try:
-                    failure = await self._ports.run_trial(device.device_id)
+                    failure = await self._ports.run_trial(self._engine, device.device_id)
                 except MeshinferError as error:
-                    what = f"llama.cpp cannot use {device.name} now: {error.what[:300]}"
+                    what = f"{engine_title(self._engine)} cannot use {device.name} now: {error.what[:300]}"
                     self._warn(device.device_id, MeshinferError(what, do="it is tried again every few minutes"))
                     await trio.sleep(GPU_SECONDS)
                     continue
@@ -269,13 +273,13 @@ class NodeDevices:
         return await trio.to_thread.run_sync(partial(self._ports.build, extra)) if extra else ""
 
     async def _follow_memory(self, build: str) -> None:
-        """Track free memory until another llama.cpp build is installed, or a retried device listing succeeds."""
+        """Track free memory until another build is installed, or a retried device listing succeeds."""
         retry_at = trio.current_time() + _RETRIES.seconds(self._retries)
         while await self._read_build() == build:
             if "" in self._warnings and trio.current_time() >= retry_at:
                 self._retries += 1
                 with suppress(MeshinferError):
-                    await self._ports.ask(not self._chosen)
+                    await self._ports.ask(self._engine, not self._chosen)
                     return
                 retry_at = trio.current_time() + _RETRIES.seconds(self._retries)
             if self._idle_gpus() and trio.current_time() >= self._gpus_read_at + GPU_SECONDS:
@@ -288,7 +292,7 @@ class NodeDevices:
                 await self._read_ram()
 
     async def _list_devices(self, build: str) -> None:
-        found, warning = await find_devices(self._ports.ask) if build else ((), None)
+        found, warning = await find_devices(self._engine, self._ports.ask) if build else ((), None)
         chosen = choose_devices(found, await trio.to_thread.run_sync(self._ports.rules)) if found else ()
         in_use = self._pools() - self._idle_gpus()
         self._build, self._chosen, self._is_announced = build, chosen, False
@@ -304,7 +308,7 @@ class NodeDevices:
         idle, self._gpus_read_at = self._idle_gpus(), trio.current_time()
         # On failure, keep the previous reading. If the driver is broken, the next seat on the GPU reports the error.
         with suppress(MeshinferError):
-            self._note_gpus(await self._ports.ask(False), idle & self._idle_gpus())
+            self._note_gpus(await self._ports.ask(self._engine, False), idle & self._idle_gpus())
 
     async def _read_ram(self) -> None:
         self._ram_read_at = trio.current_time()

@@ -25,7 +25,7 @@ from meshinfer.machine.devices import LOOK_SECONDS, DevicePorts, NodeDevices, de
 from meshinfer.machine.disk_probe import DiskProbe
 from meshinfer.machine.facts import MachineFacts, assumed_cpu, gpu_free_bytes, measure_with, settings_on
 from meshinfer.machine.gpu_nodes import FurtherNode, main_gpu_key
-from meshinfer.machine.installed_engines import INSTALLED
+from meshinfer.machine.installed_engines import installed
 from meshinfer.machine.layer_checks import CheckPorts, LayerChecks
 from meshinfer.machine.node_probes import device_probe, node_probe
 from meshinfer.machine.usable_memory import UsableMemory
@@ -145,7 +145,7 @@ class NodeHardware:
     async def _measure(self, device: EngineDevice, build: str) -> None:
         ports, on_crash = self._ports, partial(self._give_up, device.device_id)
         if device.is_cpu:
-            await INSTALLED[device.engine].build_kernels()
+            await installed(device.engine).build_kernels()
         await device_probe(ports.this_node, ports.seats, ports.store, ports.parts, device, build, on_crash).run()
 
     def _on_fault(self, nursery: trio.Nursery, fault: RunnerFault) -> None:
@@ -227,5 +227,5 @@ class NodeHardware:
 
 def _versions(device: TriedDevice) -> tuple[str, str]:
     """Describe the engine's build and the drivers for a bug report. It blocks."""
-    engine = INSTALLED[device.engine].describe(device.build)
+    engine = installed(device.engine).describe(device.build)
     return f"{engine}, on {device.backend}", " ".join(driver_versions().split())

@@ -93,3 +93,8 @@ INSTALLED: Final = {
         built_kernels=llama_kernels.tried_library,
     ),
 }
+
+
+def installed(engine: str) -> InstalledEngine:
+    """An engine without CPU kernels or channels of ours needs no entry in `INSTALLED`."""
+    return INSTALLED.get(engine) or InstalledEngine((), ARITHMETIC, str, lambda build: f"{engine}, build {build[:8]}")

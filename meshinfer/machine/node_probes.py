@@ -12,7 +12,7 @@ import trio
 
 from meshinfer.base.errors import EngineFault, MeshinferError
 from meshinfer.base.ids import ModelId, PlacementId, digest_hex
-from meshinfer.machine.installed_engines import INSTALLED
+from meshinfer.machine.installed_engines import installed
 from meshinfer.machine.probe_room import ProbeRoom, RunnerWork
 from meshinfer.machine.speed_book import wanted_kinds
 from meshinfer.machine.speed_probe import ProbePorts, SpeedProbe
@@ -122,7 +122,7 @@ def device_probe(
         return replace(_room(this_node, seats, work, device.device_id in card().gpus_in_use), has_runners=False)
 
     def fingerprint() -> str:
-        kernels = INSTALLED[device.engine].built_kernels() if device.is_cpu else None
+        kernels = installed(device.engine).built_kernels() if device.is_cpu else None
         return machine_fingerprint(f"{device.name} {digest_hex(build.encode())}", str(kernels or ""))
 
     async def ask(question: ProbeQuestion) -> SpeedReport:

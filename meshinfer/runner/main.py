@@ -8,8 +8,8 @@
     derive DIRECTORY FILE…    write the config and the text files of a GGUF model
     params DIRECTORY          write the config and the text files of a model in Mistral's own layout
     accelerator               print which device this machine computes on
-    devices                   print the devices that llama.cpp finds, if its CPU backend passes a test
-    trial DEVICE              compare llama.cpp's results on a GPU with those on the CPU
+    devices --engine E        print the devices that an engine finds, if its CPU backend passes a test
+    trial DEVICE --engine E   compare an engine's results on a GPU with those on the CPU
     layers SIDE DIRECTORY     run one side of the layer check, `reference` or `device`, on the job in DIRECTORY
     speed --kinds K,…         measure this machine's speed and how much memory it can provide
     reference DIRECTORY FILE  print mlx-lm's own results for the self-test's question in FILE
@@ -74,8 +74,11 @@ def main() -> None:
     derive.add_argument("directory", type=Path)
     derive.add_argument("files", type=Path, nargs="+")
     commands.add_parser("accelerator")
-    commands.add_parser("devices").add_argument("--only-cpu", action="store_true")
-    commands.add_parser("trial").add_argument("device")
+    devices, trial = commands.add_parser("devices"), commands.add_parser("trial")
+    devices.add_argument("--only-cpu", action="store_true")
+    trial.add_argument("device")
+    for each in (devices, trial):
+        each.add_argument("--engine", required=True)
     layers = commands.add_parser("layers")
     layers.add_argument("side", choices=("reference", "device"))
     layers.add_argument("directory", type=Path)
@@ -127,9 +130,9 @@ def main() -> None:
         case "buffers":
             _job(jobs.buffers)
         case "devices":
-            _job(lambda: jobs.devices(only_cpu=given.only_cpu))
+            _job(lambda: jobs.devices(given.engine, only_cpu=given.only_cpu))
         case "trial":
-            _job(lambda: jobs.trial(given.device))
+            _job(lambda: jobs.trial(given.engine, given.device))
         case "layers":
             _job(lambda: _layers(given.directory, is_reference=given.side == "reference"))
         case "speed":

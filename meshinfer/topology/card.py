@@ -14,7 +14,14 @@ from functools import cached_property, reduce
 from typing import Annotated, Literal, Self
 
 from meshinfer.base.bounds import between, finite, sized
-from meshinfer.base.wire_ids import OptionalModelId, WireInstanceId, WireModelId, WireNodeId, WirePlacementId
+from meshinfer.base.wire_ids import (
+    EngineName,
+    OptionalModelId,
+    WireInstanceId,
+    WireModelId,
+    WireNodeId,
+    WirePlacementId,
+)
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.devices import (
     MAIN_POOL,
@@ -26,7 +33,7 @@ from meshinfer.topology.devices import (
     PoolBytes,
     listed,
 )
-from meshinfer.topology.engines import DEFAULT_ENGINE, EngineName
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import PREFILL_CHUNK_TOKENS, ChannelKind, Placement, Seat
 from meshinfer.topology.speculation import SpeculationReport

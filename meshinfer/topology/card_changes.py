@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Protocol, TypedDict, Unpack
 
 from meshinfer.base.ids import ModelId, NodeId
+from meshinfer.base.wire_ids import EngineName
 from meshinfer.topology.cache_rules import CacheRules
 from meshinfer.topology.card import (
     BackupReport,
@@ -24,7 +25,6 @@ from meshinfer.topology.card import (
     TransferReport,
 )
 from meshinfer.topology.devices import Device, MemoryPool
-from meshinfer.topology.engines import EngineName
 from meshinfer.topology.link import Coordinate
 from meshinfer.topology.placement import Placement
 

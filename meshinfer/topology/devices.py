@@ -20,8 +20,9 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Annotated, Any, Final
 
 from meshinfer.base.bounds import between, finite, sized
+from meshinfer.base.wire_ids import EngineName
 from meshinfer.topology.arithmetic import Arithmetic
-from meshinfer.topology.engines import DEFAULT_ENGINE, EngineName
+from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.topology.speed import KindSpeed
 
 Bytes = Annotated[int, between(0, 2**63 - 1)]

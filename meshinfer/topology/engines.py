@@ -11,14 +11,12 @@ What depends on the model is in its `EngineCard`, and what depends on the machin
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, Final
+from typing import Final
 
-from meshinfer.base.bounds import sized
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import MIB
 from meshinfer.topology.kv_format import KvFormat
 
-EngineName = Annotated[str, sized(1, 32)]
 DEFAULT_ENGINE: Final = "mlx"
 """The engine that every node has, and that a placement means if it names none."""
 LLAMA_ENGINE: Final = "llama"
@@ -31,6 +29,8 @@ class EngineProfile:
     name: str
     title: str
     """The engine's name in texts for users."""
+    code: str = ""
+    """The import path of its `engine.interface.Engine`, which only runners import."""
     form: str = ""
     """The file format to download for a user who has chosen this engine (`planning.files.model_form`)."""
     extra: str = ""
@@ -56,10 +56,19 @@ class EngineProfile:
     """The (backend, KV format) pairs for which a GPU reserves one layer's keys and values once more, in 16 bits."""
 
 
-_MLX = EngineProfile(DEFAULT_ENGINE, "MLX", "mlx", offloads=False, pads_prompts=True, loads_while_fetching=True)
+_MLX = EngineProfile(
+    DEFAULT_ENGINE,
+    "MLX",
+    "meshinfer.engine.mlx.engine:MlxEngine",
+    "mlx",
+    offloads=False,
+    pads_prompts=True,
+    loads_while_fetching=True,
+)
 _LLAMA = EngineProfile(
     LLAMA_ENGINE,
     "llama.cpp",
+    "meshinfer.engine.llama.engine:LlamaEngine",
     "gguf",
     extra="llama",
     max_slots=254,  # a context has at most 256 sequences, and the engine needs two spare
@@ -75,7 +84,8 @@ _LLAMA = EngineProfile(
     attends_in_f16=frozenset({("CUDA", "q8"), ("ROCm", "q8"), ("Metal", "q8"), ("Metal", "f16")}),
 )
 PROFILES: Final = {each.name: each for each in (_MLX, _LLAMA)}
-"""All engines, in the order of preference at equal speed."""
+"""All engines, in the order of preference at equal speed. This is an engine's only registration."""
+ENGINE_CHOICES: Final = ("auto", *PROFILES)
 
 
 def profile_of(engine: str) -> EngineProfile:

@@ -15,10 +15,10 @@ import msgspec
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import NodeId, PlacementId, digest_hex
-from meshinfer.base.wire_ids import OptionalModelId, WireModelId, WireNodeId
+from meshinfer.base.wire_ids import EngineName, OptionalModelId, WireModelId, WireNodeId
 from meshinfer.topology.activation_encoding import ActivationEncoding
 from meshinfer.topology.devices import PoolBytes
-from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES, EngineName, EngineProfile, profile_of
+from meshinfer.topology.engines import DEFAULT_ENGINE, PROFILES, EngineProfile, profile_of
 from meshinfer.topology.kv_format import DEFAULT_KV_FORMAT, KvFormat
 
 PREFILL_CHUNK_TOKENS = 512

@@ -8,6 +8,7 @@ The main files in the home:
     agent.models the directory of its models, which `up --models-dir` may have chosen
     agent.build  the code that it runs, so that commands notice an update
     agent.restarts  its process id, if it restarts itself on request
+    agent.returning its process id, while it replaces its program
 
 Only the lock proves that an agent runs: a killed agent leaves the other files behind.
 """

@@ -9,10 +9,9 @@ from typing import Annotated, Literal
 
 from meshinfer.base.bounds import between, finite, sized
 from meshinfer.base.units import GIB
-from meshinfer.base.wire_ids import WireModelId
+from meshinfer.base.wire_ids import EngineName, WireModelId
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, CacheKind, Digest
 from meshinfer.topology.card import Count
-from meshinfer.topology.engines import EngineName
 from meshinfer.topology.placement import LayerIndex, Placement
 
 MAX_LISTED = 512

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from meshinfer.base.bounds import sized
+from meshinfer.base.wire_ids import EngineName
 from meshinfer.topology.devices import CPU_DEVICE, Bytes
-from meshinfer.topology.engines import EngineName
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.interface import ENGINES, Array, Engine, SampleInput, find_engine
+from meshinfer.engine.interface import Array, Engine, SampleInput, find_engine
 from meshinfer.extras.simulator.exact_answers import exact_token
 from meshinfer.extras.simulator.exact_engine import ExactEngine
 from meshinfer.extras.simulator.first_stage import FirstStage
@@ -34,6 +34,7 @@ from meshinfer.pipeline.speculation.mtp import with_draft_tokens
 from meshinfer.pipeline.speculation.speculative import Drafting
 from meshinfer.pipeline.stage import PipelineStage
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS
+from meshinfer.topology.engines import PROFILES
 from meshinfer.topology.placement import DIRECT, DeviceLayers, Offload, Placement, Seat
 from meshinfer.wire.frames import Tensor, TensorSpec
 from meshinfer.wire.records import OpenSession, PromptOutline, Sampling
@@ -472,7 +473,7 @@ def test_an_invalid_step_is_refused(model: Model, damage: str):
 # --- engines of the product -----------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ENGINES)
+@pytest.mark.parametrize("name", PROFILES)
 def test_a_card_has_the_sizes_and_cut_points_of_the_model(name: str, tmp_path: Path):
     directory = SUBJECTS[name].write_model(tmp_path / "model")
     card, uses = find_engine(name).describe(directory, ModelId("tiny/model"))
@@ -482,7 +483,7 @@ def test_a_card_has_the_sizes_and_cut_points_of_the_model(name: str, tmp_path: P
     assert all((directory / file).is_file() for file, _ in uses)
 
 
-@pytest.mark.parametrize("name", ENGINES)
+@pytest.mark.parametrize("name", PROFILES)
 def test_a_model_is_accepted_before_its_weights_are_there(name: str, tmp_path: Path):
     directory = SUBJECTS[name].write_model(tmp_path / "model")
     engine = find_engine(name)
@@ -499,7 +500,7 @@ def test_a_model_is_accepted_before_its_weights_are_there(name: str, tmp_path: P
     assert engine.check(directory) is None
 
 
-@pytest.mark.parametrize("name", ENGINES)
+@pytest.mark.parametrize("name", PROFILES)
 def test_an_engine_names_its_device_and_measures_it(name: str):
     engine = find_engine(name)
     assert engine.prepare().name

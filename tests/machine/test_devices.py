@@ -82,12 +82,12 @@ class Machine:
     def announce(self, **changes: Any) -> None:
         self.card = replace(self.card, **changes)
 
-    async def ask(self, only_cpu: bool) -> tuple[FoundDevice, ...]:
+    async def ask(self, _engine: str, only_cpu: bool) -> tuple[FoundDevice, ...]:
         if error := self.cpu_error or ("" if only_cpu else self.gpu_error):
             raise MeshinferError(error)
         return (CPU,) if only_cpu else self.found
 
-    async def run_trial(self, device_id: str) -> str:
+    async def run_trial(self, _engine: str, device_id: str) -> str:
         if not self.outcomes:
             await trio.sleep_forever()
         if isinstance(outcome := self.outcomes.pop(0), MeshinferError):

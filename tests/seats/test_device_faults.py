@@ -125,7 +125,7 @@ async def test_a_trial_outlasts_crashes_at_the_start_of_cuda(tmp_path: Path, mon
         "    text = file.read_text(); file.unlink(); sys.exit(text)"
     )
     monkeypatch.setattr(engine_jobs, "engine_command", lambda *_: [sys.executable, "-c", program, str(tmp_path)])
-    assert await run_trial("CUDA0") == ""
+    assert await run_trial("llama", "CUDA0") == ""
     assert not any(await trio.Path(tmp_path).iterdir())
 
 

@@ -21,10 +21,10 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import trio
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
@@ -57,6 +57,7 @@ from meshinfer.models.sources.other_stores import find_model, not_stored
 from meshinfer.models.store import ModelStore
 from meshinfer.node.model_files.pulls import Pull
 from meshinfer.planning.reports.advice import MOST_TRIED
+from meshinfer.topology.engines import PROFILES
 from meshinfer.topology.graph import Topology
 
 _MAX_BODY_BYTES = 4096
@@ -90,7 +91,9 @@ class _FoundAnswer(TypedDict):
 class _FormsQuery(BaseModel):
     model: str | None = None
     """A short name of the catalogue, a repository of the hub or a stored model. By default, all short names."""
-    engine: Literal["mlx", "llama"] | None = None
+    engine: (
+        Annotated[str, Field(pattern=f"^({'|'.join(PROFILES)})$", json_schema_extra={"enum": [*PROFILES]})] | None
+    ) = None
     """Consider only the forms that this engine can run."""
     experts_on_disk: bool = False
     """Prefer reading experts from disk to a quantisation with fewer bits."""

@@ -29,7 +29,7 @@ from meshinfer.planning.capacity.reductions import reductions
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.planning.workload import Constraints, Objective, Workload
 from meshinfer.text.text_process import vocabulary_difference
-from meshinfer.topology.engines import parse_engine_choice
+from meshinfer.topology.engines import ENGINE_CHOICES, parse_engine_choice
 from meshinfer.topology.kv_format import parse_kv_choice
 from meshinfer.topology.placement import DIRECT, ChannelKind, Placement, Reservation, Strategy
 from meshinfer.wire.messages import Place
@@ -72,7 +72,7 @@ class PlaceOptions(BaseModel):
     """How stages send activations: less precision takes less time on slow links, and can change tokens."""
     kv_cache: Annotated[str, Field(max_length=32)] | None = None
     """Format of the KV cache: `f32`, `f16`, `q8` (also `q8_0`), or `auto`: `f16`, or `q8` if nothing fits otherwise."""
-    engine: Annotated[str, Field(max_length=32, json_schema_extra={"enum": ["auto", "mlx", "llama"]})] | None = None
+    engine: Annotated[str, Field(max_length=32, json_schema_extra={"enum": [*ENGINE_CHOICES]})] | None = None
     """Only this engine: `mlx`, or `llama` for llama.cpp. `auto`: the planner chooses one for each seat by measurement."""
     experts_on_disk: bool = False
     """If a mixture of experts does not fit otherwise, let some experts stay memory-mapped on the disk. Needs llama.cpp."""

@@ -21,6 +21,7 @@ from meshinfer.base.pasted import bare_key, bare_value
 from meshinfer.base.units import MIB, format_bytes, parse_bytes, parse_memory, parse_time_limit, parse_tokens
 from meshinfer.config import SPECS, Settings
 from meshinfer.system.file_names import checked_path
+from meshinfer.topology.engines import ENGINE_CHOICES
 from meshinfer.topology.kv_format import parse_kv_choice
 
 # ruff: noqa: PLC0415 - slow imports are inside functions, so that `--help` is fast
@@ -153,6 +154,10 @@ def parse_value(field: str, given: object, base: Path = Path()) -> Any:
     text = _text(field, given)
     if kind is Path:
         return _path(field, str(given), base) if text else None
+    if field == "engine":
+        if text.lower() not in ENGINE_CHOICES:
+            raise _wrong(field, text, " or ".join(ENGINE_CHOICES))
+        return text.lower()
     if kind is str:
         if field in SECRETS and not text.isascii():
             raise _wrong(field, text, "ASCII characters, because clients send it in an HTTP header")

@@ -178,7 +178,7 @@ def llama_devices(home: Path) -> list[Finding]:
     here = settings(home)[0]
     if LLAMA_ENGINE not in here.offered_engines((LLAMA,)):
         return []
-    found, warning = trio.run(find_devices) if LLAMA in installed_extras() else ((), None)
+    found, warning = trio.run(find_devices, LLAMA_ENGINE) if LLAMA in installed_extras() else ((), None)
     findings = [Finding("llama.cpp", warning.what, warning.do, "notice" if found else "bad")] if warning else []
     wants_gpu = "none" not in here.gpus and os.environ.get("CUDA_VISIBLE_DEVICES") not in ("", "-1")
     if wants_gpu and (faster := faster_build(home, {each.backend for each in found})):
@@ -220,7 +220,7 @@ def _llama_failure(home: Path, device: EngineDevice) -> MeshinferError | None:
     verdict = Verdicts(home).verdict(tried)
     if verdict is None and not device.is_cpu:
         try:
-            verdict = TrialVerdict(tried, "", trio.run(run_trial, device.device_id))
+            verdict = TrialVerdict(tried, "", trio.run(run_trial, device.engine, device.device_id))
         except MeshinferError as error:
             return MeshinferError(f"{device.name} cannot be tried now: {error.what}", do=error.do)
     return verdict.warning if verdict and verdict.failure else None

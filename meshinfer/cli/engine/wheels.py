@@ -53,6 +53,7 @@ from meshinfer.system.native.llama_builds import (
 from meshinfer.system.native.llama_release import ADDED_LIBRARY
 from meshinfer.system.processes import last_line, run_tool, start_child, wait_watched, without_secrets
 from meshinfer.topology.devices import CPU_DEVICE, EngineDevice
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
@@ -410,7 +411,7 @@ def _try_gpus(gpus: Sequence[EngineDevice], environment: dict[str, str]) -> None
 
 def _job(environment: dict[str, str], *arguments: str, tries: int = START_TRIES) -> bytes:
     try:
-        done = run_tool(engine_command(*arguments), TRIAL_SECONDS, env=environment)
+        done = run_tool(engine_command(*arguments, "--engine", LLAMA_ENGINE), TRIAL_SECONDS, env=environment)
     except TimeoutError as error:
         raise MeshinferError(HANGS) from error
     if tries > 1 and has_crashed_at_start(done):

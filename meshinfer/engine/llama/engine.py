@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from meshinfer.engine.llama.stage import LlamaStage
     from meshinfer.models.pieces import TensorUse
     from meshinfer.planning.model_card import ModelCard
+    from meshinfer.wire.found_devices import FoundDevice
     from meshinfer.wire.layer_check import CheckOrder
     from meshinfer.wire.runner_control import LoadSeat
     from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial
@@ -58,6 +59,16 @@ class LlamaEngine(Engine):
 
     def choose_gpus(self, *, only_cpu: bool) -> None:
         choose_gpus(only_cpu=only_cpu)
+
+    def find_devices(self) -> Sequence[FoundDevice]:
+        from meshinfer.engine.llama.machine.devices import find_devices
+
+        return find_devices()
+
+    def try_device(self, device_id: str) -> None:
+        from meshinfer.engine.llama.machine.trial import try_device
+
+        try_device(device_id)
 
     def prepare(self) -> ComputeDevice:
         """Prepare the process for llama.cpp. No GPU is initialised yet, because each seat specifies its own."""

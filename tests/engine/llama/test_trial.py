@@ -30,28 +30,28 @@ def fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 )
 def test_a_faulty_gpu_fails(fault: Path, kind: str, reason: str):
     fault.write_text(kind)
-    assert reason in trio.run(run_trial, GPU)
+    assert reason in trio.run(run_trial, "llama", GPU)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", FAULTS)
 def test_the_faults_that_need_the_layer_check_pass_the_trial(fault: Path, kind: str):
     fault.write_text(f"{kind} 0")
-    assert not trio.run(run_trial, GPU)
+    assert not trio.run(run_trial, "llama", GPU)
 
 
 @pytest.mark.ci
 def test_a_gpu_that_hangs_fails(fault: Path, monkeypatch: pytest.MonkeyPatch):
     fault.write_text("hang 0")
     monkeypatch.setattr(device_trials, "TRIAL_SECONDS", 1.0)
-    assert trio.run(run_trial, GPU) == HANGS
+    assert trio.run(run_trial, "llama", GPU) == HANGS
 
 
 @pytest.mark.ci
 def test_a_full_gpu_gets_no_verdict(fault: Path):
     fault.write_text("full 0")
     with pytest.raises(OutOfMemory):
-        trio.run(run_trial, GPU)
+        trio.run(run_trial, "llama", GPU)
 
 
 @pytest.mark.ci

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from meshinfer.base.units import GIB
+from meshinfer.config import Settings
+from meshinfer.engine.interface import find_engine
 from meshinfer.extras.simulator.cards import node_card
+from meshinfer.extras.simulator.exact_engine import ExactEngine
 from meshinfer.planning.failover.repair import repairs
 from meshinfer.planning.plan import Plan
 from meshinfer.planning.planner import plan
@@ -19,7 +23,7 @@ from meshinfer.topology.engines import PROFILES, EngineProfile, parse_engine_cho
 from tests.planning.planning_cases import mesh
 from tests.tools.machine_cards import BOTH, gaming_pc, gguf_model, speeds, with_fault
 
-THIRD = EngineProfile("third", "Third", max_slots=2)
+THIRD = EngineProfile("third", "Third", f"{ExactEngine.__module__}:ExactEngine", max_slots=2)
 SMALL, LARGE = (gguf_model(*shape, engines=(*BOTH, "third")) for shape in ((32, 4096, 14_336), (80, 8192, 28_672)))
 TURN = Workload(4096, 1)
 
@@ -53,6 +57,11 @@ def test_it_shares_a_pipeline_and_takes_over_a_lost_seat() -> None:
     assert {seat.node_id: placement.engine_of(seat) for seat in placement.seats} == {"mlx": "mlx", "a": "third"}
     repaired = repairs(placement, [placement.node_ids.index(first.node_id)], mesh(mlx, second), LARGE)[0].placement
     assert {seat.node_id: repaired.engine_of(seat) for seat in repaired.seats} == {"mlx": "mlx", "b": "third"}
+
+
+def test_its_profile_is_its_only_registration() -> None:
+    assert Settings(home=Path()).offered_engines(["llama"]) == (*BOTH, "third")
+    assert isinstance(find_engine("third"), ExactEngine)
 
 
 def test_its_limits_and_verdicts_hold() -> None:
