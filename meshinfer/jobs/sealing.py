@@ -88,7 +88,7 @@ def encrypted_part(data: bytes) -> tuple[PartAddress, bytes]:
 def row_of(
     copy: RequestCopy, mesh_id: str, addresses: Mapping[bytes, PartAddress], saved: SavedExtent
 ) -> tuple[JournalRow, SavedExtent]:
-    """The row that adds to `saved` all that it lacks of `copy`, and what the file holds afterwards."""
+    """Encrypt the part of `copy` that is not `saved` yet. Returns its database row, and the extent saved with that row."""
     journal, encrypted = copy.journal, b""
     used = {digest: addresses[digest] for digest in journal.parts if digest in addresses}
     new = {digest: address for digest, address in used.items() if address.name not in saved.names}

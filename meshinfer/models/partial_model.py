@@ -146,10 +146,6 @@ class PartialModel:
             self.root, {_NOTE, _HUB, *(path.relative_to(self.root).as_posix() for path in earlier.glob("*"))}
         )
 
-    def rename_source(self, source: str) -> None:
-        """Change the recorded source name, so that `begin` resumes this attempt when it is called with the new name."""
-        write_atomically(self.root / _NOTE, f"{self.model_id}\n{source}".encode())
-
     def reuse(self, name: str, sha256: str) -> bool:
         """Link or copy a file from the stored version if its digest matches. Returns whether the file was reused."""
         stored, known = self.reusable.get(name, (None, ""))

@@ -17,7 +17,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-import re
 import shutil
 import struct
 import sys
@@ -53,9 +52,7 @@ OPEN_FILES = 10240
 The default is 256 on macOS and 1,024 on Linux.
 """
 _ABANDONED_SECONDS = 3600
-"""Age at which a temporary file or directory that takes no lock counts as a leftover. A higher value keeps it longer."""
-_UNLOCKED_DIRECTORY = re.compile(r"meshinfer-(speed|trial|check)-\w{8}")
-"""Matches the large temporary directories of releases up to 0.10.0, which took no lock."""
+"""Age at which a temporary file, which takes no lock, counts as a leftover. A higher value keeps it longer."""
 
 
 def cache_directory() -> Path:
@@ -328,7 +325,7 @@ def remove_leftovers(directory: Path, depth: int = 1) -> None:
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
             with suppress(OSError):  # it is in use, or has vanished
-                if entry.name.endswith(TEMPORARY_SUFFIX) or _UNLOCKED_DIRECTORY.fullmatch(entry.name):
+                if entry.name.endswith(TEMPORARY_SUFFIX):
                     _remove_leftover(Path(entry.path))
                 elif depth > 1 and entry.is_dir(follow_symlinks=False) and not entry.is_junction():
                     remove_leftovers(Path(entry.path), depth - 1)
@@ -338,14 +335,9 @@ def _remove_leftover(path: Path) -> None:
     status = path.lstat()
     if is_link(path) or (sys.platform != "win32" and status.st_uid != os.geteuid()):
         return
-    # A user's own `meshinfer-check-20270108` has such a name too, but `mkdtemp` makes only private directories.
-    is_private_directory = path.is_dir() and (sys.platform == "win32" or not status.st_mode & 0o077)
-    if not (path.name.endswith(TEMPORARY_SUFFIX) or is_private_directory):
-        return
-    is_old = time.time() - status.st_mtime > _ABANDONED_SECONDS
-    if path.is_dir() and (is_old or path.name.endswith(TEMPORARY_SUFFIX)):
+    if path.is_dir():
         _remove_unless_held(path)
-    elif is_old:
+    elif time.time() - status.st_mtime > _ABANDONED_SECONDS:
         remove(path)
 
 

@@ -63,7 +63,8 @@ def kill_cause(last: KillCounts, alive_at: float) -> KillCause:
         return "unknown"
     if f"Killed process {last.pid} " in tool_output("dmesg"):
         return "memory"
-    # The kernel's log is unreadable, or has the ids from outside a container. A group ends with its last process.
+    # The kernel's log may be unreadable, or show other process ids than a container's. So compare the cgroup's count of
+    # OOM kills instead. That file is gone once the cgroup's last process has ended.
     in_group = _kills_in(Path(last.group_counter)) if last.group_counter else None
     return "unknown" if in_group == last.in_group else "probably memory"
 

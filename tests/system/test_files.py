@@ -253,7 +253,7 @@ def kill_with_children(child: subprocess.Popen[bytes]) -> None:
 def test_a_start_removes_leftovers_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("MESHINFER_CACHE", str(tmp_path / "cache"))
-    left = [tmp_path / "cache/kernels/tmp1.meshinfer-tmp", tmp_path / "meshinfer-speed-abcd_123"]
+    left = [tmp_path / "cache/kernels/tmp1.meshinfer-tmp"]
     kept = [tmp_path / name for name in ("home/records", "meshinfer-agents-abcd1234", "meshinfer-check-abcd1234")]
     for directory in (*left, *kept):
         write_atomically(directory / "file", b"")
@@ -267,17 +267,6 @@ def test_a_start_removes_leftovers_and_nothing_else(tmp_path: Path, monkeypatch:
         kept += link, link / "file"
     with files.without_leftovers(tmp_path / "home"):
         assert [path for path in (*left, *kept) if path.exists()] == kept
-
-
-@pytest.mark.posix("Windows has no modes")
-def test_a_users_own_files_with_the_name_of_an_old_leftover_stay(tmp_path: Path) -> None:
-    (directory := tmp_path / "meshinfer-check-20270108").mkdir()
-    directory.chmod(0o755)
-    (file := tmp_path / "meshinfer-speed-results1").touch()
-    for path in (directory, file):
-        os.utime(path, (10**9, 10**9))
-    files.remove_leftovers(tmp_path)
-    assert sorted(tmp_path.iterdir()) == [directory, file]
 
 
 @pytest.mark.posix("each user of Windows has a temporary directory")

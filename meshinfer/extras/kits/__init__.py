@@ -11,7 +11,6 @@ installed from a kit saves it in its own `kit` folder, so that it can share the 
 |---|---|
 | `command.py` | `meshinfer share`: has a kit made, then serves it or leaves it in a folder |
 | `server.py` | serves a kit, and a page with the install commands |
-| `folder.py` | recognises the files that an earlier release wrote instead of a kit |
 | `sharing.py` | what `meshinfer share` does with a kit: plans it, has it made, and writes it to a stick |
 | `making.py` | collects the software, and says what it lacks |
 | `repacking.py` | makes a kit for only this system from this laptop's packages, without internet; no laptop keeps it |

@@ -22,7 +22,6 @@ from meshinfer.cli.model_files.exporting import ModelToExport, require_space, wr
 from meshinfer.cli.model_files.named_models import NamedModel, find_models, pull_models
 from meshinfer.cli.output.progress import copying_bar
 from meshinfer.cli.output.terminal import Table, err, printable, warn
-from meshinfer.extras.kits.folder import PLAIN_FILES, is_plain_share, remove_plain_share
 from meshinfer.extras.kits.making import SCRIPTS, KitPlan, make_kit, plan_kit
 from meshinfer.extras.kits.models import extras_for, model_warnings
 from meshinfer.extras.kits.repacking import repack_kit
@@ -217,9 +216,8 @@ def _claim(stick: Path) -> None:
         stick.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=stick).close()
         if not _is_kit(stick):
-            ours = PLAIN_FILES if is_plain_share(stick) else ()
             names = (*SCRIPTS, LISTING, SOFTWARE, MODELS, JOIN_CODE)
-            if taken := [name for name in names if name not in ours and (stick / name).exists()]:
+            if taken := [name for name in names if (stick / name).exists()]:
                 raise Refused(
                     f"{stick / taken[0]} exists, and meshinfer did not make it",
                     do=f"name a new folder with --to, such as {stick / 'meshinfer'}",
@@ -270,7 +268,6 @@ def _write_software(contents: KitContents, source: Path, stick: Path, models: Se
     require_space(stick, contents.missing_bytes(stick) + model_bytes, "the kit")
     (stick / SOFTWARE).mkdir(exist_ok=True)
     (stick / _MARK).touch()
-    remove_plain_share(stick)
     with copying_bar("writing the software") as report:
         KitSource(str(source)).copy_kit(contents, stick, report)
     for folder in (stick, *(stick / SOFTWARE).rglob("*/")):

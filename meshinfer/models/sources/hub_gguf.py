@@ -34,8 +34,7 @@ from meshinfer.models.sources.quantisations import (
     with_tag,
 )
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.system.file_names import is_refused
-from meshinfer.system.files import move, remove, remove_tree, temporary_directory
+from meshinfer.system.files import remove, temporary_directory
 from meshinfer.wire.messages import MAX_SMALLER_MODELS, SmallerModel
 
 
@@ -153,9 +152,6 @@ def fetch_gguf(
     Raises as `gguf.derive_files`, or as a download does.
     """
     source = f"hub {tagged_id(repository, files[0].name)}@{revision}"
-    if staging.source == f"hub {repository.name}@{revision}":
-        _take_earlier_download(files, staging)
-        staging.rename_source(source)
     staging.begin(source, endpoint())
     with (
         temporary_directory("meshinfer-headers-") as temporary,
@@ -170,24 +166,6 @@ def fetch_gguf(
     return repository.fetch(revision, files, staging, watch)
 
 
-def _take_earlier_download(files: Sequence[HubFile], staging: PartialModel) -> None:
-    """Move an earlier release's interrupted download to the current staging layout, so that it can resume.
-
-    Earlier releases stored such files below `scratch`, under their names on the hub.
-    """
-    earlier = PartialModel(staging.model_id, staging.scratch / "gguf")
-    for file in files:
-        if any(map(is_refused, file.name.split("/"))):
-            continue
-        with suppress(FileNotFoundError):
-            move(earlier.files / file.name, staging.files / file.stored_name)
-        with suppress(FileNotFoundError):
-            move(earlier.scratch / f"{file.name}.part", staging.scratch / f"{file.stored_name}.part")
-    for left in (earlier.root, *staging.scratch.glob("converted-*")):
-        remove_tree(left, ignore_errors=True)
-
-
-@contextmanager
 def _named_as_on_hub(repository: HubRepository, files: Sequence[HubFile], directory: Path) -> Generator[None]:
     """Rewrite errors so that they name the files on the hub instead of the header copies in `directory`."""
     try:

@@ -244,16 +244,6 @@ def test_a_kit_replaces_no_file_of_the_user(home: Path, stick: Path, name: str):
     assert all_bytes(stick) == b"mine"
 
 
-def test_a_kit_replaces_the_plain_share_of_an_earlier_release(home: Path, stick: Path):
-    (stick / "wheels").mkdir(parents=True)
-    (stick / "install.sh").write_bytes(b"# `meshinfer share` made this file.\n")
-    (stick / "wheels.txt").write_bytes(b"a.whl\n")
-    for name in ("wheels/a.whl", "install.ps1", "fetch.py", "installation.py"):
-        (stick / name).touch()
-    run(home, "share", "--to", stick, "--for", "mac")
-    assert {each.name for each in stick.iterdir()} == {*making.SCRIPTS, "kit.txt", "software"}
-
-
 @pytest.mark.parametrize(
     ("number", "text"),
     [(errno.ENOSPC, "is full"), (errno.EROFS, "write protection"), (errno.EIO, "Connect the disk")],

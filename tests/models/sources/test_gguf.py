@@ -20,7 +20,6 @@ from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra, NoRoom
 from meshinfer.base.ids import ModelId
 from meshinfer.cli.app import app
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
-from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
@@ -34,7 +33,7 @@ from meshinfer.wire.messages import ModelInfo
 from tests.engine.llama.tiny_models import tiny_model
 from tests.models import gguf_kit
 from tests.models.hub_kit import forget_hub_settings, use_home, use_hub
-from tests.tools.hub_server import REVISION, HubServer, hub_server
+from tests.tools.hub_server import HubServer, hub_server
 
 REPOSITORY, LARGE = ModelId("owner/tiny-GGUF"), ModelId("owner/tiny-GGUF__UD-IQ1_M")
 LAYERS = 8
@@ -194,24 +193,6 @@ def test_damage_that_a_link_shares_with_its_source_is_not_called_repaired(store:
     with pytest.raises(CorruptModel, match="is damaged too"):
         get(store, model_id)
     assert original.stat().st_size == status.st_size
-
-
-def test_an_interrupted_download_of_the_second_release_continues(
-    store: ModelStore, parts: list[Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    staging = store.partial(REPOSITORY)
-    staging.begin(f"hub {REPOSITORY}@{REVISION}")
-    earlier = PartialModel(REPOSITORY, staging.scratch / "gguf")
-    earlier.begin(REVISION)
-    for whole in (parts[0], parts[2]):
-        shutil.copy(whole, earlier.files)
-    (earlier.scratch / f"{parts[1].name}.part").write_bytes(parts[1].read_bytes()[:5000])
-    with hub_server({REPOSITORY: {part.name: part for part in parts}}) as hub:
-        use_hub(monkeypatch, hub.url)
-        get(store, REPOSITORY)
-    fetched = [span for method, _, span in hub.served if method == "GET" and not span.partition("-")[2]]
-    assert fetched == ["bytes=5000-"]
-    assert contents(store, REPOSITORY) == [part.read_bytes() for part in parts]
 
 
 _KEY = struct.pack("<Q1s", 1, b"k")
