@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.system.files import write_atomically
 
-LAST_RELEASE = "ba9d95cb18ebe3ef9876bf447bc903a7d5cef69e"
+LAST_RELEASE = "043b1e45b90f2868f6c2c4c2c36a34157c770d80"
 ROOT = Path(__file__).parents[2]
 BUNDLED = ("meshinfer/_vendor", "meshinfer/api/web/vendor")
 """Git lacks these libraries, so the release gets today's."""
