@@ -166,6 +166,7 @@ def fetch_gguf(
     return repository.fetch(revision, files, staging, watch)
 
 
+@contextmanager
 def _named_as_on_hub(repository: HubRepository, files: Sequence[HubFile], directory: Path) -> Generator[None]:
     """Rewrite errors so that they name the files on the hub instead of the header copies in `directory`."""
     try:
