@@ -26,6 +26,7 @@ from meshinfer.wire.records import Sampling
 from tests import slow_except
 from tests.engine.llama.faulty_gpu import linux_only
 from tests.engine.llama.mtp_kit import complete_deepseek_head, separate_head, write_predicting_qwen4
+from tests.engine.llama.qwen4_head import mlx_vlm_head
 from tests.engine.llama.stage_kit import write_gguf_model, write_predicting_gguf
 from tests.engine.llama.tiny_recipes import KV_HEADS, MTP, RECIPES, VOCABULARY
 from tests.engine.test_conformance import PROMPT, PROMPTS, SUBJECTS, Model, Pipeline, sessions
@@ -37,10 +38,12 @@ pytestmark = pytest.mark.ci
 
 DRAFTS = 3
 SAMPLED = Sampling(seed=7)
+QWEN4 = {"attention.compress_ratios": [0, 0, 0, 4, 4], "attention.indexer.head_count": 16}
+"""With fewer random indexer heads, blocks tie at a score of 0, and each library selects other ones."""
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     **{name: (f"{name}+mtp" if f"{name}+mtp" in RECIPES else name, {}) for name in HEAD_TENSORS},
     "glm5-next": ("glm5-next+mtp", {"keys": {KV_HEADS: [0, 0, 0, 1] * 3 + [1]}}),
-    "qwen4exp": ("qwen4exp+mtp", {"layers": 4, "keys": {"attention.compress_ratios": [0, 0, 0, 4, 4]}}),
+    "qwen4exp": ("qwen4exp+mtp", {"layers": 4, "keys": QWEN4}),
     "tied": ("qwen35+mtp", {"tied": True}),
     "shared indexers": ("glm-dsa+5.2", {"keys": MTP}),
 }
@@ -60,7 +63,10 @@ def model(tmp_path: Path, request: pytest.FixtureRequest) -> Model:
 
 
 def llama_draft_logits(directory: Path, text: Sequence[int]) -> np.ndarray:
-    """The logits of the greedy draft tokens after `text`, from the whole file and with none of the engine's code."""
+    """The logits of the greedy draft tokens after `text`, from the whole file and with none of the engine's code.
+
+    Qwen 4's head is mlx-vlm's.
+    """
     loading = lc.llama_model_default_params()
     loading.load_mtp = True
     whole = lc.llama_model_load_from_file(bytes(directory / "model.gguf"), loading)
@@ -84,14 +90,20 @@ def llama_draft_logits(directory: Path, text: Sequence[int]) -> np.ndarray:
         shape = len(tokens), lc.llama_model_n_embd_out(whole)
         return np.ctypeslib.as_array(lc.llama_get_embeddings_nextn(context), shape).copy()
 
+    def llama_head(tokens: Sequence[int], hidden: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        state = run(head, tokens, hidden)
+        return np.ctypeslib.as_array(lc.llama_get_logits_ith(head, -1), (VOCABULARY,)).copy(), state
+
+    file = directory / (MTP_HEAD if is_separate else "model.gguf")
+    predict = mlx_vlm_head(file) if read_header(file).architecture == "qwen4exp" else llama_head
     states, logits = run(trunk, text[:-1]), []
     for token, hidden in zip(text[1:-1], states, strict=False):
-        run(head, [token], hidden)
+        predict([token], hidden)
     token, hidden = text[-1], states[-1]
     for _ in range(DRAFTS):
-        hidden = run(head, [token], hidden)
-        logits.append(np.ctypeslib.as_array(lc.llama_get_logits_ith(head, -1), (VOCABULARY,)).copy())
-        token = int(logits[-1].argmax())
+        row, hidden = predict([token], hidden)
+        logits.append(row)
+        token = int(row.argmax())
     for context in (head, trunk):
         lc.llama_free(context)
     for loaded in {whole, drafter}:

@@ -16,7 +16,7 @@ from meshinfer.engine.llama import ggml
 from meshinfer.engine.llama.context import logged_buffer_bytes, step_threads
 from meshinfer.engine.llama.ggml import GgmlTensor
 from meshinfer.engine.llama.graphs.device_logits import DeviceLogits
-from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphHook, drop_nodes
+from meshinfer.engine.llama.graphs.graph_cut import Graph, GraphHook, drop_nodes, make_copy_of
 from meshinfer.engine.llama.graphs.kept_graph import KeptGraph
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, failure, lc, logged_lines
@@ -28,7 +28,7 @@ from meshinfer.models.formats.gguf_mtp import own_mixer
 from meshinfer.planning.capacity.offload_memory import MTP_CHUNK_TOKENS, MTP_TOKENS
 from meshinfer.planning.model_card import CACHE_BLOCK_TOKENS, MTP_SESSIONS
 
-_NONE, _SET_ROWS = map(ggml.op_number, ("NONE", "SET_ROWS"))
+_NONE, _SET_ROWS, _MUL = map(ggml.op_number, ("NONE", "SET_ROWS", "MUL"))
 
 
 class Entries(NamedTuple):
@@ -58,6 +58,7 @@ class MtpContext:
         self._batch, self._vocab_size, self._width = TokenBatch(MTP_CHUNK_TOKENS), layers.vocab_size, layers.final_width
         self._kept, self._states = KeptGraph(layers.model), 0
         self._logits = DeviceLogits(layers.model, self._kept)
+        self._joins_streams = layers.header.architecture == "qwen4exp"
         with ExitStack() as resources, logged_lines() as lines:
             self._weights = [_OwnWeight(tensor, resources) for tensor in own_mixer(layers.header)]
             self._hook = GraphHook(self._change, resources)
@@ -74,6 +75,8 @@ class MtpContext:
         self._context = None
 
     def _change(self, graph: Graph) -> None:
+        if self._joins_streams:
+            _normalise_streams_together(graph)
         if any(GgmlTensor.from_address(each).ne[0] == 0 for each in graph.named("out_ids")):
             _end_at_cache(graph)
         else:
@@ -144,6 +147,23 @@ class _OwnWeight:
                 ggml.bind(own, self._buffer, self._data.ctypes.data)
                 ggml.add_to_graph(graph.graph, own)
                 sources[sources == address] = own
+
+
+def _normalise_streams_together(graph: Graph) -> None:
+    """Normalise the input of Qwen 4's head over all residual streams, as it was trained. llama.cpp normalises each apart.
+
+    The two nodes exchange their roles, because a new node could not be inserted into the graph's order:
+
+        hidden ─▶ split into streams ─▶ RMS norm ─▶ × weight     becomes     hidden ─▶ RMS norm ─▶ split ─▶ × weight
+    """
+    at = GgmlTensor.from_address
+    products = map(at, graph.where(graph.rows["op"] == _MUL))
+    (second,) = (each.src[0] for each in products if at(each.src[1]).name.endswith(b".nextn.hnorm.weight"))
+    norm, split = at(second), at(first := at(second).src[0])
+    hidden = at(split.src[0])
+    split.op, split.op_params, split.ne, split.nb = norm.op, norm.op_params, hidden.ne, hidden.nb
+    split.view_src = split.view_offs = 0
+    make_copy_of(second, first)
 
 
 def _end_at_cache(graph: Graph) -> None:
