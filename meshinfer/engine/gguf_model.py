@@ -12,8 +12,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.interface import find_engine
@@ -32,7 +30,7 @@ from meshinfer.models.formats.gguf_architectures import (
 )
 from meshinfer.models.formats.gguf_mlx import BLOCKS, is_hybrid, mlx_config, mlx_refusal
 from meshinfer.models.formats.gguf_mtp import with_head_for_mlx
-from meshinfer.models.formats.gguf_names import unknown_keys, unknown_tensors, unknown_tokenizer
+from meshinfer.models.formats.gguf_names import header_caveats, unknown_tensors, unknown_tokenizer
 from meshinfer.models.formats.runnable import named_files
 from meshinfer.models.pieces import UNUSED, TensorUse, joined
 from meshinfer.planning.model_card import EngineCard, ModelCard
@@ -62,7 +60,7 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
         raise BadInput(f"{files[0].name} {refusal}", do=llama_remedy(header), reason="unsupported_file")
     needs_llama = bool(mlx_refusal(header) or gguf_pooling(header))
     card = llama.card_of(header, ModelId(files[0].name), "unknown")
-    notes = write_text_files(header, directory)
+    notes = (*write_text_files(header, directory), *header_caveats(header))
     # A hybrid model gets the minimal llama.cpp config, because another one would give a new pull a different digest
     # than stored copies have. MLX reads the GGUF header instead.
     write_json(directory / CONFIG, _llama_config(card) if needs_llama or is_hybrid(header) else mlx_config(header))
@@ -71,12 +69,6 @@ def derive_files(files: Sequence[Path], directory: Path) -> tuple[str, int, tupl
     if LLAMA in installed_extras():
         with suppress(MissingExtra):
             _check_with_llama(files[0].name, loaded, directory, runs_there=needs_llama)
-    # Do not warn about Ollama's files, which contain extra keys for Ollama's own engine.
-    if needs_llama and not header.stored and (keys := unknown_keys(header)):
-        ignored = ", ".join(repr(key[:80]) for key in keys[:5])
-        notes = (*notes, f"llama.cpp ignores the file's settings {ignored}. If responses are poor, update meshinfer.")
-    if header.architecture == "qwen4exp" and not np.any(header.get("attention.compress_ratios", 0)):
-        notes = (*notes, "The file turns sparse attention off. If long contexts work poorly, take another conversion.")
     if any(tensor.name.startswith(_VISION) for tensor in header.hidden):
         notes = (*notes, "The model takes text only: its vision encoder is in a form that only Ollama reads.")
     weight_bytes = card.weight_bytes(0, card.layer_count, Arithmetic.AS_STORED)

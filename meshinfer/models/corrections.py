@@ -1,7 +1,7 @@
 """Regenerates the config and tokenizer of a GGUF model that an earlier release may have derived wrongly.
 
-This affects files in Ollama's GGUF dialect, and vocabularies that only llama.cpp could read. The result is a new
-version of the model, dated one millisecond later, so it supersedes the old version but no newer one. Each node that has
+This affects files in Ollama's GGUF dialect, Qwen 4, and vocabularies that only llama.cpp could read. The result is a
+new version of the model, dated one millisecond later, so it supersedes the old version but no newer one. Each node that has
 the whole model derives the same files.
 
 The weights stay in place. They are read only if their division into pieces changes, to compute new checksums. A
@@ -20,6 +20,7 @@ from meshinfer.models.digests import joint_digest, sha256_of
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.formats.filenames import CONFIG, GGUF_VOCABULARY, PIECES, is_stored_weights
 from meshinfer.models.formats.gguf import CORRECTED, NEEDS_LLAMA, read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_architectures import assumed_pre_tokenizer
 from meshinfer.models.partial_model import PartialModel
 from meshinfer.models.pieces import FilePieces, PieceIndex, divide, with_checksums
 from meshinfer.models.progress import ProgressObserver
@@ -73,7 +74,8 @@ def _is_uncorrected(store: ModelStore, model_id: ModelId) -> bool:
         return True
     if (settings := read_json(directory / _SETTINGS)).get(CORRECTED):
         return False
-    return bool(settings.get(NEEDS_LLAMA) or read_model_header(files, vocabulary=False).stored)
+    header = read_model_header(files, vocabulary=False)
+    return bool(settings.get(NEEDS_LLAMA) or header.stored or assumed_pre_tokenizer(header))
 
 
 def _derive(stored: Path, new: Path, watch: ProgressObserver) -> None:

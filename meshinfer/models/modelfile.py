@@ -44,7 +44,7 @@ WEIGHTS_ONLY = "@weights"
 RENDERERS: Mapping[str, str] = {
     "qwen3.5": "Qwen3.5",
     "qwen3.8": "Qwen3.8",
-    "qwen4": "Qwen3.8",  # Qwen 4 is assumed to use Qwen3.8's template. The pull reports this to the user.
+    "qwen4": "Qwen4",
     "ornith": "Qwen3.8",
     "qwen3-coder": "Qwen3-Coder",
     "qwen3-vl-instruct": "Qwen3-VL",

@@ -6,7 +6,7 @@ import hashlib
 import math
 import time
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
@@ -29,21 +29,28 @@ from meshinfer.api.ollama.response import timestamp
 from meshinfer.api.parameters.model_defaults import stored_settings, visible_settings
 from meshinfer.api.parameters.request_fields import positive_limit
 from meshinfer.api.spec.endpoints import JSON, LINES
-from meshinfer.base.errors import Refused
+from meshinfer.base.errors import CorruptModel, Refused
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.config import Settings
 from meshinfer.models.catalogue import companions_among, not_in_mesh
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY
+from meshinfer.models.formats.gguf import read_model_header, stored_gguf
+from meshinfer.models.formats.gguf_names import header_caveats
 from meshinfer.models.modelfile import RECIPE_FILE, format_modelfile, format_parameters
 from meshinfer.models.sources.ollama_store import read_ollama_manifest
 from meshinfer.models.sources.other_stores import FoundModel
 from meshinfer.node.instances import Instance
 from meshinfer.node.model_files.pulls import Pull
 from meshinfer.planning.model_card import ModelCard
-from meshinfer.text.files import read_object, stored_recipe, template_sources
+from meshinfer.text.files import read_object, stored_recipe, template_sources, tokenizer_time
+from meshinfer.text.gguf.templates import is_fallback
 from meshinfer.text.interface import Recipe
+from meshinfer.text.templates.family_templates import template_caveat
 from meshinfer.text.templates.infill import can_infill
 from meshinfer.text.text_process import template_texts, writes_unknown_calls
 from meshinfer.wire.model_records import ModelSettings
+
+_GUESSED_FORMAT = "The files have no chat template, so the format of conversations is guessed from the vocabulary."
 
 VERSION = "0.40.0"
 """The Ollama version that this API reports. Clients reject versions that are too old; VS Code needs 0.6.4."""
@@ -174,6 +181,7 @@ class OllamaModelsApi(Endpoints):
         inserts = ".Suffix" in template or await trio.to_thread.run_sync(can_infill, directory)
         context = await self._backend.usable_context(model_id)
         settings = await trio.to_thread.run_sync(_whole_settings, resolved.settings, directory)
+        caveats = await trio.to_thread.run_sync(_caveats, directory, template, limiter=self._template_checks)
         weights = names.name_of_id(model_id)
         # If a user-defined model has the same name as the weights, the Modelfile's FROM line would inherit its
         # settings. Make that line refer to the weights only.
@@ -185,7 +193,8 @@ class OllamaModelsApi(Endpoints):
                 "template": template,
                 "details": _details(resolved, card),
                 "model_info": model_info(card, context)
-                | ({"meshinfer.tool_call_format": "unknown"} if is_unknown else {}),
+                | ({"meshinfer.tool_call_format": "unknown"} if is_unknown else {})
+                | ({"meshinfer.caveats": caveats} if caveats else {}),
                 "capabilities": capabilities(template + tools, can_infill=inserts, of_card=card_capabilities(card)),
                 "modified_at": self._date(resolved),
             }
@@ -294,6 +303,22 @@ def chat_templates(directory: Path, recipe: Recipe | None = None) -> tuple[str, 
         return template_texts(directory, recipe)
     sources = template_sources(directory, read_object(directory / "tokenizer_config.json"))
     return sources.chat or "", sources.tools or ""
+
+
+def _caveats(directory: Path, template: str) -> list[str]:
+    """The parts of a model that are guessed, replaced or ignored. A laptop without the weights knows only some."""
+    found = [_GUESSED_FORMAT if is_fallback(template) else template_caveat(template)]
+    return [*filter(None, found), *_file_caveats(directory, tokenizer_time(directory))]
+
+
+@lru_cache(maxsize=64)
+def _file_caveats(directory: Path, written_ns: int) -> tuple[str, ...]:
+    """Read a GGUF model's header, with a cache: some clients query every model whenever they list the models."""
+    del written_ns
+    with suppress(CorruptModel, OSError):
+        files = stored_gguf(directory) or [directory / GGUF_VOCABULARY]
+        return tuple(header_caveats(read_model_header(files, vocabulary=False)))
+    return ()
 
 
 def _has_unknown_calls(directory: Path, template: str) -> bool:

@@ -53,3 +53,5 @@ def print_model(url: str, api_key: str, model: str) -> None:
     if system := " ".join(shown.get("system", "").split()):
         table.add_row("  system", printable(system if len(system) <= 60 else f"{system[:59]}…"))
     out.print(Text(model, style="bold"), table, sep="\n", crop=False)
+    for caveat in info.get("meshinfer.caveats", ()):
+        out.print(printable(caveat), markup=False, soft_wrap=True)

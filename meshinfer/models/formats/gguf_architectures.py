@@ -85,19 +85,12 @@ def gguf_pooling(header: GgufHeader) -> Pooling | None:
 
 
 def assumed_pre_tokenizer(header: GgufHeader) -> str:
-    """A substitute for the file's pre-tokenizer if llama.cpp does not implement it; otherwise empty.
+    """The name under which llama.cpp loads the weights if it lacks the file's pre-tokenizer; otherwise empty.
 
-    Qwen3.5's pre-tokenizer replaces Qwen 4's, because transformers uses the same tokenizer class for both.
+    llama.cpp must not tokenize for such a model: Qwen 4 has whole words that Qwen3.5's merges never produce.
     """
     is_bpe = header.metadata.get("tokenizer.ggml.model") == "gpt2"
     return "qwen35" if is_bpe and header.metadata.get(PRE_TOKENIZER) == "qwen4" else ""
-
-
-def _refutes_assumed_pre_tokenizer(header: GgufHeader) -> bool:
-    """Whether the vocabulary has a token of several digits. The assumed pre-tokenizer splits numbers into single ones."""
-    tokens = header.metadata.get("tokenizer.ggml.tokens") if assumed_pre_tokenizer(header) else None
-    texts = (each for each in tokens if isinstance(each, str)) if isinstance(tokens, list) else ()
-    return any(len(text) > 1 and text.isascii() and text.isdigit() for text in texts)
 
 
 def with_known_pre_tokenizer(header: GgufHeader) -> GgufHeader:
@@ -121,8 +114,6 @@ def llama_refusal(header: GgufHeader) -> str:
         return f"has the architecture {name!r}, which this version of llama.cpp cannot run"
     if name == "gpt-oss" and header.stored and "blk.0.ffn_gate_up_exps.weight" in header.shapes:
         return "has its experts in Ollama's first layout, which only Ollama reads"
-    if _refutes_assumed_pre_tokenizer(header):
-        return f"has the pre-tokenizer {header.metadata[PRE_TOKENIZER]!r}, which needs a newer llama.cpp than meshinfer has"
     if _lacks_table(header):
         return "lacks its n-gram table, and this version of llama.cpp cannot read one from a separate file"
     for tensor, number in header.tensor_types.items():
@@ -135,7 +126,7 @@ def llama_remedy(header: GgufHeader) -> str:
     """Advice for the user whose model llama.cpp cannot serve. `llama_refusal` gives the reason."""
     if _other_kind(header) or not header.architecture:
         return "choose another model"
-    if header.architecture not in LLAMA_ARCHITECTURES | GGUF_EMBEDDERS or _refutes_assumed_pre_tokenizer(header):
+    if header.architecture not in LLAMA_ARCHITECTURES | GGUF_EMBEDDERS:
         return "update meshinfer, or try the model's MLX form"
     if _lacks_table(header):
         return "choose a quantisation or repository whose files contain the table"

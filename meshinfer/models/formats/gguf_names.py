@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
 from meshinfer.models.formats.gguf import GgufHeader
+from meshinfer.models.formats.gguf_mlx import mlx_refusal
 
 NAMES_FILE = Path(__file__).with_suffix(".json")
 
@@ -40,6 +42,20 @@ def unknown_keys(header: GgufHeader) -> list[str]:
     """The settings of the architecture that llama.cpp would ignore."""
     prefix = f"{header.architecture}."
     return [key for key in header.metadata if key.startswith(prefix) and key[len(prefix) :] not in _known("keys")]
+
+
+def header_caveats(header: GgufHeader) -> Iterator[str]:
+    """Yield a sentence for each part of a file that is replaced by a default, or ignored."""
+    kind, pre = (header.metadata.get(f"tokenizer.ggml.{key}", "") for key in ("model", "pre"))
+    if kind == "gpt2" and pre in ("", "default"):
+        yield "The GGUF file names no pre-tokenizer, so llama.cpp's default splits its texts. That can lower the model's quality."
+    # Ollama's files contain extra keys for Ollama's own engine.
+    if mlx_refusal(header) and not header.stored and (keys := unknown_keys(header)):
+        ignored = ", ".join(repr(key[:80]) for key in keys[:5])
+        yield f"llama.cpp ignores the file's settings {ignored}. If responses are poor, update meshinfer."
+    ratios = header.get("attention.compress_ratios")
+    if header.architecture == "qwen4exp" and not (any(ratios) if isinstance(ratios, list) else ratios):
+        yield "The file turns sparse attention off. If long contexts work poorly, take another conversion."
 
 
 def _without_indexes(name: str) -> str:

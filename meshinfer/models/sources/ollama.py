@@ -41,7 +41,7 @@ _TEMPLATES = ("prompt", "template")
 _BY_FAMILY = {
     "qwen35": "qwen3.5",
     "qwen35moe": "qwen3.5",
-    "qwen4exp": "qwen4",
+    "qwen4exp": "qwen3.8",  # Qwen3.8-Flash-Next. Qwen 4 is recognised by its pre-tokenizer (`text.gguf.templates`).
     "gemma4": "gemma4",
     "gptoss": "harmony",
     "gpt-oss": "harmony",
@@ -157,8 +157,6 @@ def _correct_notes(model: OllamaModel, staging: PartialModel) -> None:
     lacking = [note for note in notes if note in staging.template_notes]
     if lacking and (recipe.template or recipe.renderer in RENDERERS):
         notes.remove(lacking[0])
-        if recipe.renderer == "qwen4":
-            notes.append("The GGUF file has no chat template, so Qwen3.8's is assumed. It ignores reasoning efforts.")
     elif lacking and recipe.renderer:
         notes.append(
             f"Ollama's built-in template {recipe.renderer} is not available, so thinking and tool calls may be "

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
 from meshinfer.models.formats.gguf import CORRECTED, NEEDS_LLAMA, GgufHeader, GgufValueType, encode_header
-from meshinfer.models.formats.gguf_architectures import PRE_TOKENIZER, assumed_pre_tokenizer, with_known_pre_tokenizer
+from meshinfer.models.formats.gguf_architectures import assumed_pre_tokenizer
 from meshinfer.system.files import sync
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.gguf.tokenizer import CONTROL_TOKEN, USER_TOKEN, is_encoder, tokenizer_of
@@ -34,9 +34,6 @@ BEGINS_CHATS = "add_bos_token_to_chats"
 Chat templates written for llama.cpp rely on the tokenizer to add that token.
 """
 
-_NO_PRE_TOKENIZER = (
-    "The GGUF file names no pre-tokenizer, so llama.cpp's default splits its texts. That can lower the model's quality."
-)
 _ENDS_OF_TURN = frozenset((
     "<|eot_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|eom_id|>", "<end_of_turn>", "<|end_of_text|>",
     "<|eot|>", "<|eom|>", "<EOT>", "_<EOT>", "< EOT >", "<|END_OF_TURN_TOKEN|>", "<end_of_utterance>",
@@ -60,9 +57,8 @@ def write_text_files(header: GgufHeader, directory: Path) -> tuple[str, ...]:
     Raises:
         CorruptModel: the vocabulary is malformed.
     """
-    assumptions = _pre_tokenizer_notes(header)
-    header = with_known_pre_tokenizer(header)
-    metadata = header.metadata
+    # llama.cpp refuses the vocabulary of a pre-tokenizer that it lacks, so tokenizer.json is used on every node.
+    metadata, needs_conversion = header.metadata, bool(assumed_pre_tokenizer(header))
     tokens, kinds = _tokens(metadata)
     readable = {**metadata, "tokenizer.ggml.tokens": tokens}
     # For Gemma 4, llama.cpp adds BOS even if the file disables it, whereas Ollama honours the file. Match llama.cpp
@@ -71,10 +67,14 @@ def write_text_files(header: GgufHeader, directory: Path) -> tuple[str, ...]:
     if lacks_bos and not header.stored:
         readable[_ADDS_BOS], lacks_bos = True, False
     converted = _converted(readable)
+    if needs_conversion and not converted:
+        raise CorruptModel("the model's vocabulary and its merges do not match", do="take another file of this model")
     control = {
         text: index for index, (text, kind) in enumerate(zip(tokens, kinds, strict=False)) if kind == CONTROL_TOKEN
     }
     templates, notes = chat_templates(readable)
+    # llama.cpp's tokenizer adds this stop token by itself.
+    stops = {*_ENDS_OF_TURN, "<|endoftext|>"} if needs_conversion else _ENDS_OF_TURN
     named = {name: _token_id(readable, name) for name in ("bos", "eos", "unknown", "padding")}
     bos, eos, unknown, padding = (None if index is None else tokens[index] for index in named.values())
     settings = {
@@ -92,32 +92,19 @@ def write_text_files(header: GgufHeader, directory: Path) -> tuple[str, ...]:
         BEGINS_CHATS: True,
     }
     # Set this key only where it is needed, so that the files of all other models stay byte-identical across releases.
-    if header.stored or not converted:
+    if header.stored or needs_conversion or not converted:
         settings[CORRECTED] = True
     files = {
         TOKENIZER: (converted or _added_tokens(tokens, kinds)).encode(),
         "tokenizer_config.json": json.dumps(settings, indent=2).encode(),
-        "generation_config.json": json.dumps(_generation_config(readable, control), indent=2).encode(),
+        "generation_config.json": json.dumps(_generation_config(readable, control, stops), indent=2).encode(),
     }
     if not converted or not (lacks_bos or is_encoder(metadata) or _aborts_llama(metadata)):
         files[GGUF_VOCABULARY] = _vocabulary_file(header)
     for name, content in files.items():
         (directory / name).write_bytes(content)
         sync(directory / name)
-    return (*notes, *assumptions)
-
-
-def _pre_tokenizer_notes(header: GgufHeader) -> tuple[str, ...]:
-    if not (assumed := assumed_pre_tokenizer(header)):
-        return (_NO_PRE_TOKENIZER,) if _lacks_pre_tokenizer(header.metadata) else ()
-    note = f"The pre-tokenizer {header.metadata[PRE_TOKENIZER]} is unknown, so {assumed} is assumed."
-    return (f"{note} If they split texts differently, the model's quality is lower.",)
-
-
-def _lacks_pre_tokenizer(metadata: Mapping[str, Any]) -> bool:
-    """Whether the tokenizer is byte-level BPE, but the GGUF file does not name its pre-tokenizer."""
-    is_unnamed = metadata.get("tokenizer.ggml.pre", "") in ("", "default")
-    return is_unnamed and metadata.get("tokenizer.ggml.model") == "gpt2"
+    return notes
 
 
 def _tokens(metadata: Mapping[str, Any]) -> tuple[list[str], list[Any]]:
@@ -153,11 +140,13 @@ def _token_id(metadata: Mapping[str, Any], name: str) -> int | None:
     return index if isinstance(index, int) and 0 <= index < len(metadata["tokenizer.ggml.tokens"]) else None
 
 
-def _generation_config(metadata: Mapping[str, Any], control: Mapping[str, int]) -> dict[str, Any]:
+def _generation_config(
+    metadata: Mapping[str, Any], control: Mapping[str, int], names: Collection[str]
+) -> dict[str, Any]:
     bos, eos, *others = (_token_id(metadata, name) for name in ("bos", "eos", "eot", "eom"))
     listed = metadata.get("tokenizer.ggml.eos_token_ids")  # a key specific to Ollama
     others += [index for index in control.values() if isinstance(listed, list) and index in listed]
-    others += [index for text, index in control.items() if text in _ENDS_OF_TURN]
+    others += [index for text, index in control.items() if text in names]
     if any(sign in metadata["tokenizer.ggml.tokens"] for sign in ("<|message|>", "<|flush|>")):
         # These models generate several messages in one completion, so the end of a message must not stop it.
         others = [index for index in others if index not in map(control.get, MESSAGE_ENDS)]

@@ -1,7 +1,7 @@
 """Pre-tokenizer rules, which split a text before byte-level BPE, keyed by the GGUF field `tokenizer.ggml.pre`.
 
 The patterns are those of the original tokenizers, and apply one after the other. A name that is not listed is left to
-llama.cpp. `tests/text/gguf/test_real_vocabularies.py` compares each with llama.cpp.
+llama.cpp. `tests/text/gguf/test_real_vocabularies.py` compares each with llama.cpp, and Qwen 4's with tiktoken.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ def _words_by_case(digits: str, endings: str = "") -> str:
 
 _CL100K = PreTokenizer((_words(_THREE_DIGITS),))
 _QWEN_2 = PreTokenizer((_words(_DIGIT),))
+_QWEN_3_5 = PreTokenizer((_words(_DIGIT, r"[\p{L}\p{M}]+", r" ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"),))
 
 PRE_TOKENIZERS: dict[str, PreTokenizer] = {
     name: rules
@@ -76,7 +77,8 @@ PRE_TOKENIZERS: dict[str, PreTokenizer] = {
         "minicpm5": PreTokenizer((_THREE_DIGITS, _words(r"\p{N}+")), has_whole_words=True),
         "qwen2 deepseek-r1-qwen": replace(_QWEN_2, is_nfc=True),
         "stablelm2 megrez kormo f2llmv2 domyn-edge": _QWEN_2,
-        "qwen35": PreTokenizer((_words(_DIGIT, r"[\p{L}\p{M}]+", r" ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"),)),
+        "qwen35": _QWEN_3_5,
+        "qwen4": replace(_QWEN_3_5, has_whole_words=True),
         "seed-coder": PreTokenizer((_words(_DIGIT, signs=_SIGNS),)),
         "tekken pixtral": PreTokenizer((_words_by_case(_DIGIT),), has_whole_words=True, adds_bos=True),
         "gpt-4o llama4 kanana2": PreTokenizer((_words_by_case(_THREE_DIGITS, f"{_ENDINGS}?"),)),

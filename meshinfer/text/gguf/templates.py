@@ -1,8 +1,8 @@
 """The chat templates of a GGUF file, and a fallback for a file that has none. Pure.
 
 Old files and many of Ollama's lack a template, and some have only the name of a format. The fallback is chosen by that
-format name, or by the turn markers in the vocabulary. A model with neither is treated as a base model, unless its name
-suggests instruction tuning.
+format name, by Qwen 4's pre-tokenizer, or by the turn markers in the vocabulary. A model with none of these is treated as
+a base model, unless its name suggests instruction tuning.
 """
 
 from __future__ import annotations
@@ -10,13 +10,15 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from meshinfer.text.templates.deepseek_template import DEEPSEEK_TYPES
+from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
 
 _KEY = "tokenizer.chat_template"
 _OPENING = "{% set around = "
+_WRITTEN_AS = "The GGUF file has no chat template, so conversations are written in the {} format."
 _TUNED = re.compile(r"instruct|chat|(?<![a-z])it(?![a-z])", re.IGNORECASE)
 
 
@@ -31,12 +33,14 @@ class _Turns:
     """The form of a system message, with `{}` for its content; empty if the format has no system messages."""
     user: str
     assistant: str
+    start: str = ""
+    """The tokens before the first message, besides the tokenizer's own start token."""
 
     def source(self) -> str:
         forms = {"system": self.system, "user": self.user, "assistant": self.assistant}
         around = {role: form.split("{}") for role, form in forms.items() if form}
         return (
-            f"{_OPENING}{json.dumps(around, ensure_ascii=False)} %}}"
+            f"{_OPENING}{json.dumps(around, ensure_ascii=False)} %}}{self.start}"
             "{% for message in messages %}"
             "{% if message.role not in around %}{{ raise_exception('it has no role ' ~ message.role) }}{% endif %}"
             "{{ around[message.role] | join(message.content) }}"
@@ -66,7 +70,7 @@ _FORMATS = (
         "<start_of_turn>model\n{}<end_of_turn>\n",
     ),
     _Turns("DeepSeek", "<｜Assistant｜>", "{}", "<｜User｜>{}", "<｜Assistant｜>{}<｜end▁of▁sentence｜>"),
-    _by_role("GLM", "<|observation|>", "<|ROLE|>\n{}"),
+    replace(_by_role("GLM", "<|observation|>", "<|ROLE|>\n{}"), start="[gMASK]<sop>"),
     _by_role("Phi-3", "<|assistant|>", "<|ROLE|>\n{}<|end|>\n"),
     _Turns("Mistral 7", "[SYSTEM_PROMPT]", "[SYSTEM_PROMPT]{}[/SYSTEM_PROMPT]", "[INST]{}[/INST]", "{}</s>"),
     _MISTRAL,
@@ -93,11 +97,11 @@ def chat_templates(metadata: Mapping[str, Any]) -> tuple[str | list[dict[str, st
         return [{"name": name, "template": text} for name, text in found.items()], ()
     if found or metadata.get("general.architecture") in DEEPSEEK_TYPES:
         return found.get("default"), ()
+    if metadata.get("tokenizer.ggml.pre") == "qwen4":
+        return FAMILY_TEMPLATES["Qwen4"], (TemplateNote(_WRITTEN_AS.format("Qwen 4")),)
     if (form := _fallback(metadata)) is None:
         return None, (TemplateNote("The GGUF file has no chat template, so the model only continues texts."),)
-    return form.source(), (
-        TemplateNote(f"The GGUF file has no chat template, so conversations are written in the {form.name} format."),
-    )
+    return form.source(), (TemplateNote(_WRITTEN_AS.format(form.name)),)
 
 
 def is_fallback(source: str) -> bool:

@@ -36,6 +36,8 @@ _TYPES_WITHOUT_LLAMA_RULES = frozenset((
     "pixtral", "qwen2", "qwen3_5", "qwen3_5_moe", "stablelm",
 ))  # fmt: skip
 """The model types for which transformers ignores a `tokenizer_class` of `LlamaTokenizer`."""
+_TYPES_WITH_WHOLE_WORDS = ("qwen4", "qwen4_text", "qwen4_moe", "qwen4_moe_text")
+"""The model types that need `ignore_merges`, which is lost if transformers saves their tokenizer as Qwen3.5's."""
 
 _FLAGS = ("lstrip", "rstrip", "single_word", "normalized", "special")
 _MARKER_CHARACTERS = frozenset("<>[]|{}")
@@ -122,6 +124,8 @@ def load_tokenizer(
     tokenizer.no_truncation()
     tokenizer.no_padding()
     _apply_llama_rules(tokenizer, tokenizer_config, config)
+    if config.get("model_type") in _TYPES_WITH_WHOLE_WORDS and isinstance(tokenizer.model, models.BPE):
+        tokenizer.model.ignore_merges = True
     settings = {**({"pad_token": padding["pad_token"]} if padding else {}), **tokenizer_config}
     listed = settings.get("added_tokens_decoder")
     legacy: dict[str, Any] = {}

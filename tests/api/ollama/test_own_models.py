@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import AsyncGenerator
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +12,10 @@ from typing import Any
 import pytest
 
 from meshinfer.base.ids import ModelId
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY
+from meshinfer.models.formats.gguf import GgufValueType, encode_header
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
+from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.wire.model_records import UNLISTED, ModelRecord
 from tests.api.api_server import MODEL, Server, running
 from tests.api.ollama.test_client import HELLO, ask
@@ -237,3 +241,18 @@ async def test_values_out_of_range_count_as_in_ollama(server: Server):
 async def test_a_grammar_lets_the_model_end_with_its_special_stop(server: Server):
     await post(server, "/api/chat", model=MODEL, messages=HELLO, format="json", options={"stop": ["<|im_start|>"]})
     assert tiny_tokenizer().token_to_id("<|im_start|>") in server.backend.requests[-1].stop_token_ids
+
+
+async def test_show_lists_what_is_guessed(server: Server, tmp_path: Path):
+    async def caveats() -> list[str]:
+        return (await post(server, "/api/show", model=MODEL))["model_info"].get("meshinfer.caveats", [])
+
+    assert await caveats() == []
+    keys = {"general.architecture": "llama", "tokenizer.ggml.model": "gpt2"}
+    header, _ = encode_header({key: (text, (GgufValueType.STRING,)) for key, text in keys.items()})
+    (tmp_path / "tiny" / GGUF_VOCABULARY).write_bytes(header)
+    guess, _ = chat_templates({"tokenizer.ggml.tokens": ["<|im_start|>"]})
+    (tmp_path / "tiny" / "tokenizer_config.json").write_text(json.dumps({"chat_template": guess}))
+    os.utime(tmp_path / "tiny" / "tokenizer.json", (1, 1))
+    template, tokenizer = await caveats()
+    assert ("format of conversations is guessed" in template, "names no pre-tokenizer" in tokenizer) == (True, True)

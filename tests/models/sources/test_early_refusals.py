@@ -6,7 +6,6 @@ import json
 import shutil
 from collections.abc import Generator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,14 +13,17 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine import gguf_model
 from meshinfer.engine.llama.layer_range import load_range
+from meshinfer.models.corrections import correct
 from meshinfer.models.digests import sha256_of
-from meshinfer.models.formats.gguf import read_header, stored_gguf
-from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES, llama_refusal
+from meshinfer.models.formats.config import read_json
+from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER
+from meshinfer.models.formats.gguf import GgufHeader, read_header, stored_gguf
+from meshinfer.models.formats.gguf_architectures import LLAMA_ARCHITECTURES, with_known_pre_tokenizer
 from meshinfer.models.formats.gguf_names import NAMES_FILE
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
-from meshinfer.text.model import TextModel
+from meshinfer.text.gguf.files import write_text_files
 from tests.engine.llama.known_names import names_in_source
 from tests.engine.llama.tiny_models import tiny_model
 from tests.engine.llama.tiny_recipes import RECIPES
@@ -129,26 +131,26 @@ def test_a_model_that_is_named_like_a_table_is_taken(store: ModelStore, hub: Hub
     assert stored_gguf(get(store, f"{REPOSITORY}:Q4_0")[0])
 
 
-def test_the_pull_names_what_it_assumes_and_the_model_loads(
-    store: ModelStore, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_pull_names_what_it_ignores_and_the_model_loads(store: ModelStore, model: Path, tmp_path: Path) -> None:
     directory, notes = get(store, edited(model, tmp_path / "new.gguf", {PRE: "qwen4", "qwen4exp.otter": "on"}))
-    assert "qwen35 is assumed" in notes
     assert "ignores the file's settings 'qwen4exp.otter'" in notes
     with closing(load_range(directory, 0, RECIPES["qwen4exp"].layers)) as whole:
         assert whole.is_last
-    text = "It's 2027, the naïve year.\n"
-    expected = TextModel.load(get(store, edited(model, tmp_path / "old.gguf", {PRE: "qwen35"}))[0]).encode_text(text)
-    assert TextModel.load(directory).encode_text(text) == expected
-    monkeypatch.setattr("meshinfer.text.model.installed_extras", tuple)
-    assert TextModel.load(directory).encode_text(text) == expected
 
 
-def test_a_vocabulary_that_refutes_the_assumed_pre_tokenizer_is_refused(model: Path) -> None:
-    header = read_header(model)
-    for pre, is_refused in ("qwen4", True), ("qwen35", False):
-        changed = replace(header, metadata={**header.metadata, PRE: pre, "tokenizer.ggml.tokens": ["1", "12"]})
-        assert ("pre-tokenizer" in llama_refusal(changed)) == is_refused
+def test_a_qwen_4_that_was_stored_with_another_tokenizer_is_corrected(
+    store: ModelStore, model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_as_qwen_3_5(header: GgufHeader, directory: Path) -> tuple[str, ...]:
+        return write_text_files(with_known_pre_tokenizer(header), directory)
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr("meshinfer.engine.gguf_model.write_text_files", write_as_qwen_3_5)
+        directory, _ = get(store, edited(model, tmp_path / "new.gguf", {PRE: "qwen4"}))
+    (stored,) = store.held()
+    assert [correct(store, stored.model_id, ProgressObserver()) for _ in range(2)] == [True, False]
+    assert read_json(directory / TOKENIZER)["model"]["ignore_merges"]
+    assert read_header(directory / GGUF_VOCABULARY).metadata[PRE] == "qwen4"
 
 
 def test_a_conversion_without_sparse_attention_is_named(store: ModelStore, tmp_path: Path) -> None:

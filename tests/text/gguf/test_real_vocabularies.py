@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import tarfile
 from dataclasses import replace
 from functools import cache
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from filelock import FileLock
+from llguidance import LLTokenizer
 
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY
 from meshinfer.models.formats.gguf import GgufHeader, GgufValueType, joined_headers, read_header
@@ -101,7 +103,10 @@ def test_gemma_4_as_ollama_stores_it_gives_the_original_tokens(tmp_path: Path, a
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", slow_except(PRE_TOKENIZERS, ("gpt-4o", "dbrx", "viking", "deepseek-llm")))
+@pytest.mark.parametrize(
+    "name",
+    slow_except([each for each in PRE_TOKENIZERS if each != "qwen4"], ("gpt-4o", "dbrx", "viking", "deepseek-llm")),
+)
 def test_each_pre_tokenizer_splits_like_llama_cpp(tmp_path: Path, name: str) -> None:
     # A vocabulary of code has tokens across digits, signs and spaces, so a wrong split shows.
     header = changed(read_header(folder() / "mpt.gguf"), pre=name, add_bos_token=None)
@@ -118,3 +123,31 @@ def test_each_pre_tokenizer_splits_like_llama_cpp(tmp_path: Path, name: str) -> 
 @pytest.mark.parametrize("name", ["qwen36", "default", None])
 def test_an_unknown_pre_tokenizer_is_not_converted(name: str | None) -> None:
     assert not is_convertible({"tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": name})
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("form", ["gguf", "saved as Qwen3.5's"])
+def test_qwen_4_gives_the_tokens_of_tiktoken(tmp_path: Path, form: str) -> None:
+    """Qwen 4's own tokenizer is tiktoken with Qwen3.5's pattern. Its vocabulary is not in llama.cpp's source."""
+    from transformers.convert_slow_tokenizer import bytes_to_unicode
+    from transformers.models.qwen3_5.tokenization_qwen3_5 import PRETOKENIZE_REGEX
+
+    original = read_header(folder() / "mpt.gguf")
+    byte_of = {letter: byte for byte, letter in bytes_to_unicode().items()}
+    tokens, kinds = (original.metadata[f"tokenizer.ggml.{key}"] for key in ("tokens", "token_type"))
+    tokens = [text for text, kind in zip(tokens, kinds, strict=True) if kind == 1]
+    tokens += ["Ġmeshinfer", "Ġzqxzq"]  # no merge gives these
+    ranks = {bytes(map(byte_of.__getitem__, text)): index for index, text in enumerate(tokens)}
+    special = {"<|im_end|>": len(tokens), "<|endoftext|>": len(tokens) + 1}
+    words = {"tokens": [*tokens, *special], "token_type": [1] * len(tokens) + [3, 3], "eos_token_id": len(tokens)}
+    write_text_files(changed(original, pre="qwen4" if form == "gguf" else "qwen35", **words), tmp_path)
+    if form != "gguf":
+        (tmp_path / GGUF_VOCABULARY).unlink()
+        (tmp_path / "config.json").write_text(json.dumps({"model_type": "qwen4_moe"}), encoding="utf-8")
+    model = TextModel.load(tmp_path)
+    reference = cast("Any", LLTokenizer).from_tiktoken(
+        encoder=ranks, special_tokens=special, pattern=PRETOKENIZE_REGEX, eos_token=len(tokens)
+    )
+    for text in ("a meshinfer zqxzq meshinfers", *(text for text, _ in cases("qwen35"))):
+        assert list(model.encode_answer(text)) == reference.tokenize_str(text), text
+    assert form != "gguf" or model.stop_token_ids == tuple(special.values())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from datetime import UTC, datetime
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +16,9 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.go_template.chat import GoChatTemplate
+from meshinfer.text.interface import KEEPS_REASONING
 from meshinfer.text.templates.chat_template import ChatTemplate
-from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES
+from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES, template_caveat
 from meshinfer.text.templates.ollama_templates import template_texts
 from meshinfer.text.tool_calls.parser import parse_calls
 from tests.tools.real_templates import real_text_model
@@ -119,6 +121,61 @@ def test_a_familys_template_shows_a_whole_task_and_has_a_known_format_of_calls(f
     assert capabilities(FAMILY_TEMPLATES[family]) == ["completion", "tools", *["thinking"] * thinks]
     assert bool(model.reasoning_markers or model.answers_in_channels) == thinks
     assert family in RENDERERS.values()
+    assert f"for {family} is used" in template_caveat(FAMILY_TEMPLATES[family])
+
+
+RULE = {"role": "system", "content": "Rule"}
+THOUGHT = {"role": "assistant", "content": " Hello\n", "reasoning_content": "\nPlan\n"}
+CALLS = [{"function": {"name": "save", "arguments": given}} for given in ({"body": "a\nb"}, {"all": True, "at": [1]})]
+TASK = [
+    QUESTION,
+    {**THOUGHT, "content": "Wait", "tool_calls": CALLS},
+    *({"role": "tool", "content": text} for text in ("one", "two ")),
+]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("family", "published"), [("Qwen3.5", "Qwen3.5-4B"), ("Qwen3-Coder", "Qwen3-Coder"), ("GLM-4.7", "GLM-4.7-Flash")]
+)
+def test_a_familys_template_writes_turns_as_the_publishers(family: str, published: str) -> None:
+    ours, theirs = real_text_model(ChatTemplate(FAMILY_TEMPLATES[family], {}, now)), real_text_model(published)
+    chats = [RULE, QUESTION, THOUGHT, QUESTION], [QUESTION, THOUGHT, RULE, QUESTION], TASK, [*TASK, THOUGHT, QUESTION]
+    for chat, arguments in product(chats, ({}, {"enable_thinking": False}, KEEPS_REASONING)):
+        own, expected = (it.prompt_text(it.render_chat(chat, template_arguments=arguments)) for it in (ours, theirs))
+        assert own == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "effort", "plan", "opening"),
+    [
+        ({}, "high", "Plan", "<think>"),
+        ({"reasoning_effort": "medium"}, "high", "Plan", "<think>"),
+        ({"reasoning_effort": "max", "preserve_thinking": False}, "xhigh", "", "<think>"),
+        ({"enable_thinking": False}, "off", "Plan", "<think></think>"),
+    ],
+)
+def test_qwen_4_without_a_template_gets_its_own_format(
+    arguments: dict[str, Any], effort: str, plan: str, opening: str
+) -> None:
+    source, _ = chat_templates({"tokenizer.ggml.tokens": ["<|im_start|>"], "tokenizer.ggml.pre": "qwen4"})
+    assert source == FAMILY_TEMPLATES[RENDERERS["qwen4"]]
+    model = real_text_model(ChatTemplate(str(source), {}, now))
+    calls = (
+        "<tool_call>\n<function=save>\n<parameter=body>\na\nb\n</parameter>\n</function>\n</tool_call><tool_call>\n"
+        "<function=save>\n<parameter=all>\ntrue\n</parameter>\n<parameter=at>\n[1]\n</parameter>\n</function>\n</tool_call>"
+    )
+    prompt = model.prompt_text(model.render_chat([RULE, *TASK, QUESTION], template_arguments=arguments))
+    assert prompt.removeprefix("<|im_start|>").split("<|im_end|>\n<|im_start|>") == [
+        f"system\nReasoning effort is set to {effort}.",
+        "system\nRule",
+        "user\nHi",
+        f"assistant\n<think>{plan}</think>Wait{calls}",
+        "tool\none\n",
+        "tool\ntwo \n",
+        "user\nHi",
+        f"assistant\n{opening}",
+    ]
 
 
 GUESS = chat_templates({"tokenizer.ggml.tokens": ["<|im_start|>"]})[0]
