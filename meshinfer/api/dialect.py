@@ -156,12 +156,6 @@ class GenerationInput:
     """Whether the request outlives its connection and this node (`api.detached`)."""
 
     @property
-    def continues_response(self) -> bool:
-        """Whether the completion continues the text of the last message."""
-        last = self.messages[-1] if self.continues_last and self.messages else {}
-        return last.get("role") == "assistant" and bool(last.get("content")) and not last.get("tool_calls")
-
-    @property
     def answers(self) -> int:
         """Number of completions to all prompts."""
         return self.choices * max(1, len(self.prompts))

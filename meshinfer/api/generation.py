@@ -344,13 +344,13 @@ class Generation:
             tools=tools.definitions if tools and tools.usable else (),
             parallel_calls=tools is None or tools.parallel,
             stop_token_ids=session.stop_token_ids,
-            continues=bool(self.request.prompts) or self.request.continues_response or prepared.model.has_bare_template,
+            continues=bool(self.request.prompts or begun) or prepared.model.has_bare_template,
             streams_calls=self.request.streams_calls,
             has_grammar=bool(session.grammar),
-            begun_call=begun.call,
+            begun=begun,
         )
         self._answers.append(answer)
-        check = OutputCheck(self.request, self.warnings.append, self.context.account, begun.text)
+        check = OutputCheck(self.request, self.warnings.append, self.context.account, begun.text if begun else "")
         started_at = loaded_at = trio.current_time()
         first_token_at: float | None = None
         token_times = list[float]()

@@ -16,8 +16,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from meshinfer.text.interface import TextSide
+from meshinfer.text.parsing.continuation import BegunResponse
 from meshinfer.text.parsing.harmony import ChannelParts
-from meshinfer.text.parsing.inkling import MessageParts
+from meshinfer.text.parsing.inkling import TEXT, THINKING, MessageParts
 from meshinfer.text.parsing.reasoning import AnswerPart, AnswerPiece, Buffer, MarkedParts, Markers
 from meshinfer.text.parsing.stop_strings import StopScanner, hidden_stops
 from meshinfer.text.tool_calls.formats import INKLING
@@ -59,7 +60,7 @@ class TextAnswer:
         continues: bool = False,
         streams_calls: bool = False,
         has_grammar: bool = False,
-        begun_call: str = "",
+        begun: BegunResponse | None = None,
     ) -> None:
         """Set up the parsing of one completion. For the tool options, see also `api.dialect.Tools`.
 
@@ -74,11 +75,11 @@ class TextAnswer:
             continues: the completion continues a text, so a leading space is preserved.
             streams_calls: return `call_deltas`. A call that proves malformed after its first delta is not repeated as text.
             has_grammar: a grammar constrains the output. If the prompt closes the reasoning, its markers count as text.
-            begun_call: the beginning of a tool call with which the prompt ends. The call is returned whole.
+            begun: the part of the response with which the prompt ends. A begun tool call is returned whole.
         """
         self._model = model
         self._streams_calls = streams_calls
-        self._parts = _parts(model, prompt_ids, tools, has_grammar) if channels else MarkedParts(Markers())
+        self._parts = _parts(model, prompt_ids, tools, has_grammar, begun) if channels else MarkedParts(Markers())
         self._parallel_calls = parallel_calls
         self._detokeniser = model.detokeniser(continues=continues)
         self._scanner = StopScanner(stops)
@@ -111,10 +112,8 @@ class TextAnswer:
         self.reasoning_tokens = 0
         self._holds_text = False
         """Whether the latest text is withheld because it may begin a tag or a tool call, or the model has stopped."""
-        cut = model.split_at_tokens(begun_call, model.call_format.start) if begun_call else ()
-        self._begun = [AnswerPiece("", each) if each in model.special_ids else AnswerPiece(each) for each in cut]
-        """The pieces of `begun_call`. They are never returned as text, because the client has them."""
-        self._early_parts = [part for piece in self._begun for part in self._parts.push(piece) if part.call_delta]
+        pieces = _begun_pieces(model, begun) if begun else ()
+        self._early_parts = [part for piece in pieces for part in self._parts.push(piece) if part.call_delta]
 
     @property
     def can_close_reasoning(self) -> bool:
@@ -183,14 +182,13 @@ class TextAnswer:
                 calls += part.calls
                 self.calls += len(part.calls)
             elif part.kind == "reasoning":
-                reasoning += "".join([piece.text for piece in part.pieces])
+                reasoning += "".join([piece.text for piece in part.pieces if not piece.is_begun])
             else:
                 text += self._visible_text(part.pieces)
         return self._merge(TextDelta("", (), reasoning, tuple(calls), tuple(deltas)), text)
 
     def _visible_text(self, pieces: Sequence[AnswerPiece]) -> str:
-        if self._begun:
-            pieces = [piece for piece in pieces if not any(piece is each for each in self._begun)]
+        pieces = [piece for piece in pieces if not piece.is_begun]
         for piece in pieces:
             self._characters += len(piece.text)
             self._waiting.extend((self._characters, token) for token in piece.tokens)
@@ -252,16 +250,30 @@ def _markers_of(model: TextSide, tools: Definitions) -> Collection[str]:
     return [*(model.reasoning_markers or ()), *model.structural_markers, *(each for each in calls if len(each) > 3)]
 
 
+def _begun_pieces(model: TextSide, begun: BegunResponse) -> list[AnswerPiece]:
+    """The pieces that the parser would have got if the model had written `begun`."""
+    if model.writes_messages:  # only special tokens change the state, and a client cannot write any
+        return []
+    written = begun.reasoning if begun.in_reasoning else begun.text + begun.call
+    return [
+        AnswerPiece("", each, is_begun=True) if each in model.special_ids else AnswerPiece(each, is_begun=True)
+        for each in model.split_at_tokens(written, model.call_format.start)
+    ]
+
+
 def _parts(
-    model: TextSide, prompt_ids: Sequence[int], tools: Definitions, has_grammar: bool
+    model: TextSide, prompt_ids: Sequence[int], tools: Definitions, has_grammar: bool, begun: BegunResponse | None
 ) -> MarkedParts | ChannelParts | MessageParts:
     calls = model.call_format if tools else None
     if calls and calls.needs_start_token and has_grammar:  # a grammar may force a call without its start token
         calls = replace(calls, needs_start_token=False)
+    in_reasoning = begun.in_reasoning if begun else model.begins_reasoning(prompt_ids)
     if model.answers_in_channels:
-        return ChannelParts(calls, tools)
+        return ChannelParts(calls, tools, begun and ("reasoning" if in_reasoning else "content"))
     if model.call_format == INKLING:
-        return MessageParts(model.prompt_text(prompt_ids[-1:]), tools)
-    reasoning = None if has_grammar and model.closes_reasoning(prompt_ids) else model.reasoning_markers
-    markers = Markers(reasoning, calls, tools, model.structural_markers)
-    return MarkedParts(markers, begins_in_reasoning=model.begins_reasoning(prompt_ids))
+        return MessageParts(
+            (THINKING if in_reasoning else TEXT) if begun else model.prompt_text(prompt_ids[-1:]), tools
+        )
+    is_closed = has_grammar and not in_reasoning and model.closes_reasoning(prompt_ids)
+    markers = Markers(None if is_closed else model.reasoning_markers, calls, tools, model.structural_markers)
+    return MarkedParts(markers, begins_in_reasoning=in_reasoning)

@@ -13,10 +13,11 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
+from meshinfer.text.parsing.continuation import BegunResponse, parse_message
 from meshinfer.text.templates.thinking_switch import ends_after_reasoning
 from meshinfer.text.tokens.detokenizer import Detokeniser, TokenBytes
 from meshinfer.text.tokens.turn_markers import TurnMarkers, outline_of
-from meshinfer.text.tool_calls.formats import CallFormat
+from meshinfer.text.tool_calls.formats import INKLING, CallFormat
 from meshinfer.wire.records import PromptOutline
 
 _MARKER_TOKENS = 16
@@ -211,6 +212,11 @@ class TextSide:
         raise NotImplementedError
 
     @cached_property
+    def reasoning_frame(self) -> tuple[str, str]:
+        """The `reasoning_markers` as the model writes them, with their line breaks and headers. Empty without any."""
+        raise NotImplementedError
+
+    @cached_property
     def structural_markers(self) -> tuple[str, ...]:
         """Markers around the completion that are hidden from the client."""
         raise NotImplementedError
@@ -225,8 +231,19 @@ class TextSide:
         special = (self.special_ids[name] for name in map(str.strip, stops) if name in self.special_ids)
         return tuple(dict.fromkeys([*token_ids, *special]))[:MAX_STOP_TOKEN_IDS]
 
+    @property
+    def writes_messages(self) -> bool:
+        """Whether reasoning, text and tool calls are separate messages, each with a header of special tokens."""
+        return self.answers_in_channels or self.call_format == INKLING
+
+    def begun_response(self, message: Mapping[str, Any], template_arguments: Mapping[str, Any]) -> BegunResponse:
+        """Parse a final assistant message that the completion continues."""
+        markers = None if self.writes_messages else self.reasoning_markers
+        thinks = bool(markers or self.writes_messages) and template_arguments.get("enable_thinking") is not False
+        return parse_message(message, markers, thinks=thinks)
+
     def begins_reasoning(self, prompt_ids: Sequence[int]) -> bool:
-        """Whether the prompt ends with the opening reasoning marker, so that the completion starts as reasoning."""
+        """Whether the prompt ends with the opening reasoning marker. For a continued message, see `begun_response`."""
         if self.reasoning_markers is None:
             return False
         return self.prompt_text(prompt_ids[-_MARKER_TOKENS:]).rstrip().endswith(self.reasoning_markers[0])
@@ -304,6 +321,7 @@ _FOR_ANSWERS = (
     "call_format",
     "has_unknown_call_format",
     "reasoning_markers",
+    "reasoning_frame",
     "structural_markers",
     "turn_markers",
 )

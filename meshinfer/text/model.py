@@ -59,7 +59,9 @@ from meshinfer.text.interface import (
     Recipe,
     TextSide,
 )
-from meshinfer.text.parsing.harmony import MESSAGE_ENDS, answers_in_channels
+from meshinfer.text.parsing.continuation import BegunResponse, before_reasoning, learn_frame
+from meshinfer.text.parsing.harmony import MESSAGE_ENDS, answers_in_channels, reasoning_header
+from meshinfer.text.parsing.inkling import ROLE, THINKING
 from meshinfer.text.parsing.markers import reasoning_markers, structural_markers
 from meshinfer.text.templates.chat_template import ChatTemplate, Shield, Template, WordFinder
 from meshinfer.text.templates.conversation import Message, for_template
@@ -89,6 +91,7 @@ from meshinfer.wire.images import IMAGE_MARK
 from meshinfer.wire.records import MAX_BREAKER_BYTES
 
 _READS_CLOCK = re.compile(r"\b(strftime_now|datetime|currentDate|yesterdayDate)\b")
+_THINKING = {"enable_thinking": True, "thinking": True, "reasoning_effort": "high"}
 _template_time = ContextVar[datetime | None]("template_time", default=None)
 
 
@@ -289,6 +292,11 @@ class TextModel(TextSide):
         return known
 
     @cached_property
+    def reasoning_frame(self) -> tuple[str, str]:
+        markers = self.reasoning_markers
+        return learn_frame(self._template.render, markers) if self._template and markers else markers or ("", "")
+
+    @cached_property
     def structural_markers(self) -> tuple[str, ...]:
         return structural_markers(self._template_text, _Vocabulary(self._tokenizer))
 
@@ -344,9 +352,18 @@ class TextModel(TextSide):
         guarded = shield.guard(given)
         end_of_text = 3 * shield.mark  # This sentinel is unique: guarded texts have at most two marks in a row.
         cut = f"{end_of_text}-{end_of_text}"
-        is_cut = continue_last and not (go and continue_last == BY_TEMPLATE)
-        if is_cut and guarded and guarded[-1]["role"] == "assistant" and "tool_calls" not in guarded[-1]:
-            guarded[-1]["content"] += end_of_text
+        begun = None
+        if continue_last and given and given[-1]["role"] == "assistant" and not given[-1].get("tool_calls"):
+            decides = go if continue_last == BY_TEMPLATE else None
+            found = self.begun_response(given[-1], template_arguments or {})
+            # No template writes unfinished reasoning, so such a message follows the prompt for a new response.
+            if (found.in_reasoning or found.has_markers) and (decides is None or _leaves_open(decides)):
+                begun = replace(found, reasoning=shield.guard(found.reasoning), text=shield.guard(found.text))
+                guarded.pop()
+                if found.in_reasoning and (template_arguments or {}).get("enable_thinking") is False:
+                    template_arguments = {**(template_arguments or {}), **_THINKING}  # or the prompt would forbid it
+            elif decides is None:
+                guarded[-1]["content"] += end_of_text
         render = (shown or go).render if go and self._shows_all(go, given, tools) else turns.render
 
         def render_with(listed: Sequence[Any] | None, chat: list[Message], arguments: Arguments) -> str:
@@ -362,13 +379,23 @@ class TextModel(TextSide):
             if not tools and any(each.get(NEW_TOOLS) for each in given) and self.has_unknown_call_format:
                 chat = turns.as_text(chat)  # earlier calls must have the format that the description asks for
             rendered = spliced(partial(render_with, shield.guard(tools), chat), arguments, cut)
-        rendered = rendered.partition(end_of_text)[0]
+        rendered = self._with_response(rendered, begun) if begun else rendered.partition(end_of_text)[0]
         renamed = self._special_words.replace(rendered, self._secret_names.__getitem__)
         if shown is None:
             ids = self._encode(shield.lift(renamed), most_tokens, cache_salt, add_special=False)
         else:
             ids = self._encode_with_images(shield.lift(renamed), shown, images, most_tokens, cache_salt)
         return self._with_start(ids) if self._begins_chats or go else ids
+
+    def _with_response(self, prompt: str, begun: BegunResponse) -> str:
+        """Append a response that begins with reasoning, as the model would have written it."""
+        if self.answers_in_channels:
+            return prompt + reasoning_header(self.special_ids) + begun.reasoning
+        if self.reasoning_markers is None or self.call_format == INKLING:
+            return prompt.removesuffix(THINKING).removesuffix(ROLE) + ROLE + THINKING + begun.reasoning
+        opening, closing = self.reasoning_frame
+        start = before_reasoning(prompt, self.reasoning_markers, self.structural_markers) + opening + begun.reasoning
+        return start if begun.in_reasoning else start + closing + begun.text
 
     def _late_tools_text(self, tools: Sequence[Any], arguments: Arguments, *, has_others: bool) -> str:
         """The text that defines `tools` in the middle of a conversation.
@@ -508,6 +535,12 @@ class _Vocabulary:
         if token_id is None:
             raise KeyError(token)
         return token_id
+
+
+def _leaves_open(template: Template) -> bool:
+    """Whether the template writes nothing after a final assistant message."""
+    chat = [{"role": "user", "content": "probe_1"}, {"role": "assistant", "content": "probe_2"}]
+    return template.render(chat).rstrip().endswith("probe_2")
 
 
 @contextmanager

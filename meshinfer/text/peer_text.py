@@ -49,6 +49,7 @@ class _TemplateFacts(TypedDict):
     call_format: dict[str, Any]
     has_unknown_call_format: bool
     reasoning_markers: tuple[str, str] | None
+    reasoning_frame: tuple[str, str]
     structural_markers: tuple[str, ...]
     turn_markers: TurnMarkers
 

@@ -27,7 +27,6 @@ from meshinfer.api.dialect import GenerationInput
 from meshinfer.api.errors import BadParameter
 from meshinfer.api.images.parts import Content, joined
 from meshinfer.text.interface import TextSide
-from meshinfer.text.tool_calls.formats import INKLING
 
 _YES_AND_NO = ("Yes", "No")
 _LABELS = (
@@ -38,8 +37,6 @@ _LABELS = (
     *map("".join, product(ascii_lowercase, repeat=2)),
 )
 """The candidates for labels, the most natural first."""
-_SPACED_ENDS = {"</think>": "\n</think>\n\n", "[BEGIN FINAL RESPONSE]": "[BEGIN FINAL RESPONSE]\n"}
-"""The end markers of reasoning that models write with line breaks."""
 _SOLAR_TEXT = "<|content|>"
 """The token with which Solar Open begins its visible text."""
 
@@ -85,14 +82,12 @@ class AnswerStart:
 
 def _closing(model: TextSide, prompt_ids: Sequence[int]) -> str:
     """The text of an empty reasoning, for a model that would begin to think even though thinking is switched off."""
-    has_headers = model.answers_in_channels or model.call_format == INKLING
-    if has_headers or model.reasoning_markers is None or model.closes_reasoning(prompt_ids):
+    if model.writes_messages or model.reasoning_markers is None or model.closes_reasoning(prompt_ids):
         return ""
     if model.special_name(prompt_ids[-1]) == _SOLAR_TEXT:
         return ""
-    begin, end = model.reasoning_markers
-    opening = "" if model.begins_reasoning(prompt_ids) else f"{begin}\n"
-    return opening + _SPACED_ENDS.get(end, end)
+    opening, closing = model.reasoning_frame
+    return closing if model.begins_reasoning(prompt_ids) else opening + closing
 
 
 def _label_ids(model: TextSide, lead: str) -> dict[str, int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 
 from meshinfer.api.dialect import AnswerEnd, GenerationInput, Tools
 from meshinfer.api.errors import SchemaViolation
@@ -20,40 +20,29 @@ from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.response import answer_grammar, continued_call_grammar, continued_text_grammar
 from meshinfer.text.grammar.validation import require_checkable, violation
 from meshinfer.text.interface import BY_TEMPLATE, TextSide
-from meshinfer.text.tool_calls.formats import INKLING
+from meshinfer.text.parsing.continuation import BegunResponse
 from meshinfer.wire.records import MAX_GRAMMAR_CHARS
 
 
-@dataclass(frozen=True, slots=True)
-class BegunResponse:
-    """The part of a response that the client has written, without its reasoning."""
-
-    text: str = ""
-    call: str = ""
-    """The tool calls after `text`, from their first marker on."""
-
-
-def beginning_of(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int]) -> BegunResponse:
-    """The beginning of the response with which the prompt ends. Empty if no constraint or parser needs it."""
-    tools = request.tools
-    if not ((tools or request.answer_format) and request.continues_response) or model.begins_reasoning(prompt_ids):
-        return BegunResponse()
-    if not isinstance(text := request.messages[-1]["content"], str):
-        return BegunResponse()
+def beginning_of(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int]) -> BegunResponse | None:
+    """The beginning of the response with which the prompt ends. None if the completion starts a new response."""
+    last = request.messages[-1] if request.continues_last and request.messages else {}
+    if last.get("role") != "assistant" or last.get("tool_calls"):
+        return None
+    begun, tools, form = model.begun_response(last, request.template_arguments), request.tools, model.call_format
+    if not (written := begun.reasoning if begun.in_reasoning else begun.text):
+        return None  # the prompt ends with a marker, which shows where it stands
     if request.continues_last == BY_TEMPLATE and not model.prompt_text(prompt_ids[-64:]).rstrip().endswith(
-        text.rstrip()[-4:]
+        written.rstrip()[-4:]
     ):
-        return BegunResponse()  # the template has closed the message
-    if (markers := model.reasoning_markers) and text.lstrip().startswith(markers[0]) and markers[1] in text:
-        text = text.partition(markers[1])[2].lstrip()
-    form = model.call_format
-    if not (tools and tools.usable) or model.answers_in_channels or form == INKLING:
-        return BegunResponse(text)
-    if tools.must_call and text.lstrip().startswith(form.first_triggers):
-        return BegunResponse("", text.lstrip())
-    before, marker, after = (text, "", "") if form.is_first else text.partition(form.start)
+        return None  # the template has closed the message
+    if not (tools and tools.usable) or model.writes_messages:
+        return begun
+    if tools.must_call and (text := begun.text.lstrip()).startswith(form.first_triggers):
+        return replace(begun, text="", call=text)
+    before, marker, after = (begun.text, "", "") if form.is_first else begun.text.partition(form.start)
     is_quoted = before.strip() and request.answer_format and not tools.must_call
-    return BegunResponse(text) if is_quoted else BegunResponse(before, marker + after)
+    return begun if is_quoted else replace(begun, text=before, call=marker + after)
 
 
 def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[int], *, is_chat: bool) -> str:
@@ -88,9 +77,10 @@ def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[
     # If `tool_choice` names a function, allow exactly one call, as clients expect.
     parallel = tools is not None and tools.parallel and tools.only is None
     thinks = (request.template_arguments or {}).get("enable_thinking") is not False
-    if (begun := beginning_of(request, model, prompt_ids)).call:
+    begun = beginning_of(request, model, prompt_ids)
+    if begun and begun.call:
         grammar = continued_call_grammar(model, definitions, begun.call, parallel=parallel)
-    elif text and begun.text:
+    elif text and begun and begun.text:
         grammar = continued_text_grammar(model, text, begun.text)
     else:
         grammar = answer_grammar(
@@ -100,7 +90,7 @@ def grammar_for(request: GenerationInput, model: TextSide, prompt_ids: Sequence[
             tools=definitions,
             parallel_calls=parallel,
             thinks=thinks,
-            continues=request.continues_response,
+            begun=begun,
             any_text=asked is None and not must_call,
         )
     if len(grammar) > MAX_GRAMMAR_CHARS:

@@ -66,7 +66,10 @@ def _end_of_reasoning(model: TextSide) -> tuple[str, str]:
         return "<|eom|><|start|>assistant", " to=user<|message|>"
     if model.call_format == INKLING:
         return inkling.END + inkling.ROLE, inkling.TEXT
-    return f"\n{model.reasoning_markers[1]}" if model.reasoning_markers else "", ""
+    if model.reasoning_markers is None:
+        return "", ""
+    space, end, _ = model.reasoning_frame[1].partition(model.reasoning_markers[1])
+    return space + end, ""
 
 
 @asynccontextmanager

@@ -21,6 +21,8 @@ from typing import Any
 from meshinfer.base.errors import BadInput
 from meshinfer.text.grammar.compiler import ANYTHING, Lark, unmatched_rest
 from meshinfer.text.interface import TextSide
+from meshinfer.text.parsing.continuation import BegunResponse
+from meshinfer.text.parsing.harmony import reasoning_header
 from meshinfer.text.parsing.inkling import END, ROLE, TEXT, THINKING
 from meshinfer.text.tokens.encoding import without_lone_surrogates
 from meshinfer.text.tool_calls.formats import FUNCTION_TAG, INKLING, PYTHON_TAG, CallFormat
@@ -65,7 +67,7 @@ def answer_grammar(
     tools: Sequence[Mapping[str, Any]] = (),
     parallel_calls: bool = True,
     thinks: bool = True,
-    continues: bool = False,
+    begun: BegunResponse | None = None,
     any_text: bool = False,
 ) -> str:
     """A grammar for the completion to a conversation.
@@ -77,13 +79,15 @@ def answer_grammar(
         tools: the functions that the completion may call.
         parallel_calls: allow several calls.
         thinks: False if the request has switched thinking off. Some prompts say that only in their system message.
-        continues: the prompt ends with the beginning of the assistant's text.
+        begun: the part of the response with which the prompt ends.
         any_text: in place of `text`, allow free text without tool call markers, alone or around calls of `tools`.
     """
     lark = Lark(model.special_ids)
     rules, choices = list[str](), list[str]()
     visible = json.loads(text)["grammars"][0] if text else {}
-    is_closed = model.closes_reasoning(prompt_ids)
+    in_reasoning = begun.in_reasoning if begun else model.begins_reasoning(prompt_ids)
+    in_text = begun is not None and not in_reasoning
+    is_closed = not in_reasoning and model.closes_reasoning(prompt_ids)
     if text:
         # Some reasoning models begin with whitespace. Allow it only before JSON, which stays valid, and only if the
         # prompt does not end with it already.
@@ -91,7 +95,7 @@ def answer_grammar(
         choices.append(_text_message(model, lark, "@text", allows_space="json_schema" in visible and not has_space))
     elif any_text:
         rules += _prose_rules(model, may_call=bool(tools))
-        is_in_message = continues and (model.answers_in_channels or model.call_format == INKLING)
+        is_in_message = in_text and model.writes_messages
         end = lark.literal(END) if model.call_format == INKLING else ""
         choices.append(f"prose {end}" if is_in_message else _text_message(model, lark, "prose", allows_space=False))
     names_recipients = model.answers_in_channels and _CHANNEL not in model.special_ids
@@ -105,7 +109,9 @@ def answer_grammar(
             )
         choices.append(f"{space} {calls}")
         rules += call_rules(form, tools, lark, parallel=parallel_calls)
-    if is_closed or (continues and not model.begins_reasoning(prompt_ids)):
+    if in_reasoning:
+        before = _rest_of_reasoning(model, lark, rules)
+    elif is_closed or in_text:
         before = _first_space(model)
     else:
         before = _reasoning(model, prompt_ids, lark, rules, thinks=thinks)
@@ -201,31 +207,35 @@ def _in_messages(form: CallFormat) -> CallFormat:
     )
 
 
-def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: list[str], *, thinks: bool) -> str:
-    """Return the Lark expression for the reasoning before the visible output, and append its rules to `rules`."""
+def _rest_of_reasoning(model: TextSide, lark: Lark, rules: list[str]) -> str:
+    """Return the Lark expression for reasoning after its opening marker or header, and append its rules to `rules`."""
     if model.answers_in_channels:
-        if _CHANNEL in model.special_ids:  # the reasoning of gpt-oss cannot be switched off
-            begin, end = "<|channel|>analysis<|message|>", "<|end|><|start|>assistant"
-        elif thinks:
-            begin, end = "to=self<|message|>", "<|eom|><|start|>assistant "
-        else:
-            return ""
-        rules.append(f"reasoning: {lark.literal(begin)} {ANYTHING} {lark.literal(end)}")
-        return "reasoning?"
-    if model.call_format == INKLING:
-        rules.append(f"reasoning: {lark.literal(THINKING)} {ANYTHING} {lark.literal(END + ROLE)}")
-        role = "" if model.prompt_text(prompt_ids[-1:]) == ROLE else lark.literal(ROLE)
-        return f"{role} reasoning?" if thinks else role
-    if model.reasoning_markers is None:
+        end = "<|end|><|start|>assistant" if _CHANNEL in model.special_ids else "<|eom|><|start|>assistant "
+        rules.append(f"reasoning: {ANYTHING} {lark.literal(end)}")
+    elif model.call_format == INKLING:
+        rules.append(f"reasoning: {ANYTHING} {lark.literal(END + ROLE)}")
+    else:
+        assert model.reasoning_markers is not None
+        rules += [f"reasoning: thoughts {_SPACE}", lark.until("thoughts", model.reasoning_markers[1])]
+    return "reasoning"
+
+
+def _reasoning(model: TextSide, prompt_ids: Sequence[int], lark: Lark, rules: list[str], *, thinks: bool) -> str:
+    """Return the Lark expression for optional reasoning before the visible output, and append its rules to `rules`."""
+    if not (model.writes_messages or model.reasoning_markers):
         return _first_space(model)
+    rest = _rest_of_reasoning(model, lark, rules)
+    if model.answers_in_channels:
+        header = lark.literal(reasoning_header(model.special_ids).lstrip())
+        return f"({header} {rest})?" if thinks or _CHANNEL in model.special_ids else ""  # gpt-oss always may reason
+    if model.call_format == INKLING or not model.reasoning_markers:
+        role = "" if model.prompt_text(prompt_ids[-1:]) == ROLE else lark.literal(ROLE)
+        return f"{role} ({lark.literal(THINKING)} {rest})?" if thinks else role
     begin, end = model.reasoning_markers
-    rules += [f"reasoning: thoughts {_SPACE}", lark.until("thoughts", end)]
-    if model.begins_reasoning(prompt_ids):
-        return "reasoning"
     # Allow empty reasoning even with thinking off, because Gemma 4 then writes both markers after a tool result. A lone
     # end marker also counts as empty reasoning.
     nothing = f"{lark.literal(end)} {_SPACE}"
-    return f"({_SPACE} ({lark.literal(begin)} {'reasoning' if thinks else f'{_SPACE} {nothing}'} | {nothing}))?"
+    return f"({_SPACE} ({lark.literal(begin)} {rest if thinks else f'{_SPACE} {nothing}'} | {nothing}))?"
 
 
 def _text_message(model: TextSide, lark: Lark, text: str, *, allows_space: bool) -> str:

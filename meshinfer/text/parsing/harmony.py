@@ -12,7 +12,7 @@ Muse Spark names a recipient instead: `to=self<|message|>…<|eom|><|start|>assi
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Literal
 
 from meshinfer.text.parsing.reasoning import AnswerPart, AnswerPiece, Buffer, CallMessages, PartKind
@@ -34,17 +34,22 @@ def answers_in_channels(has_token: Callable[[str], bool]) -> bool:
     return has_token(_MESSAGE) and has_token(_START) and any(map(has_token, MESSAGE_ENDS))
 
 
-class ChannelParts:
-    """Splits one completion into text, reasoning and tool calls. The prompt must end inside a message header."""
+def reasoning_header(special_tokens: Container[str]) -> str:
+    """The text between the assistant's role and its reasoning."""
+    return f"{_CHANNEL}analysis{_MESSAGE}" if _CHANNEL in special_tokens else f" to=self{_MESSAGE}"
 
-    def __init__(self, form: CallFormat | None, tools: Definitions) -> None:
-        """`form` is the model's tool call format, or None if tool calls are not allowed."""
+
+class ChannelParts:
+    """Splits one completion into text, reasoning and tool calls."""
+
+    def __init__(self, form: CallFormat | None, tools: Definitions, begins_in: PartKind | None = None) -> None:
+        """`form` is the tool call format, or None if calls are not allowed. Without `begins_in`, a header comes first."""
         self._form, self._calls = form, CallMessages(form or HARMONY, tools)
-        self._state: PartKind | Literal["header", "call"] = "header"
+        self._state: PartKind | Literal["header", "call"] = begins_in or "header"
         self._header = ""
         self._buffer = Buffer()
         """The pieces of the current header, kept in case it turns out to be visible text."""
-        self._is_first = True
+        self._is_first = begins_in is None
         self._last_visible = ""
         self._needs_break = False
         """Whether a paragraph break must separate this message's text from that of an earlier message."""

@@ -32,8 +32,8 @@ _STATE_AFTER: Mapping[str, _State] = {
 class MessageParts:
     """Splits one Inkling completion into visible text, reasoning and tool calls.
 
-    `last_token` is the text of the prompt's last token. It sets the initial state, as the prompt may end inside a
-    message.
+    `last_token` is the text of the prompt's last token, or the header of the message that the prompt has begun. It sets
+    the initial state.
     """
 
     def __init__(self, last_token: str, tools: Definitions) -> None:

@@ -33,6 +33,8 @@ class AnswerPiece:
     """The name of a special token. It is not visible text, but may be a marker."""
     tokens: tuple[Generated, ...] = ()
     """The generated tokens whose text ends in this piece."""
+    is_begun: bool = False
+    """Whether the piece is part of the prompt. It is parsed, but not returned as text: the client has it."""
 
     @property
     def raw(self) -> str:
@@ -40,9 +42,8 @@ class AnswerPiece:
 
     def cut(self, length: int) -> tuple[AnswerPiece, AnswerPiece]:
         """Split the piece after `length` characters. Its tokens go to the second half."""
-        if self.name:
-            return AnswerPiece("", self.name[:length]), AnswerPiece("", self.name[length:], self.tokens)
-        return AnswerPiece(self.text[:length]), AnswerPiece(self.text[length:], tokens=self.tokens)
+        before = AnswerPiece(self.text[:length], self.name[:length], (), self.is_begun)
+        return before, AnswerPiece(self.text[length:], self.name[length:], self.tokens, self.is_begun)
 
 
 PartKind = Literal["content", "reasoning"]
@@ -160,7 +161,7 @@ class MarkedParts:
     """Splits one completion into reasoning, tool calls and visible text at its markers."""
 
     def __init__(self, markers: Markers, *, begins_in_reasoning: bool = False) -> None:
-        """Set `begins_in_reasoning` if the prompt ended with the marker that opens reasoning."""
+        """Set `begins_in_reasoning` if the prompt has opened the reasoning."""
         self._markers = markers
         self._buffer = Buffer()
         self._state: PartKind = "content"

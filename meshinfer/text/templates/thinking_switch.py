@@ -18,7 +18,7 @@ from meshinfer.base.errors import BadInput
 
 Messages = list[dict[str, Any]]
 
-_TEXT_HEADERS = ("<|open|>response<|sep|>", "<|START_RESPONSE|>", "<|START_TEXT|>")
+TEXT_HEADERS = ("<|open|>response<|sep|>", "<|START_RESPONSE|>", "<|START_TEXT|>")
 """The markers with which Kimi K3 and Command begin the visible text."""
 
 
@@ -26,7 +26,7 @@ def ends_after_reasoning(prompt: str, markers: tuple[str, str], structural: Sequ
     """Whether `prompt` has closed the reasoning, so visible text follows. `structural` lists the hidden markers."""
     start, end = markers
     # Solar ends every message with the reasoning's end marker, so match an empty reasoning plus the next header.
-    return prompt.rstrip().endswith((end, *_TEXT_HEADERS, *(start + end + header for header in structural)))
+    return prompt.rstrip().endswith((end, *TEXT_HEADERS, *(start + end + header for header in structural)))
 
 
 @dataclass(frozen=True, slots=True)

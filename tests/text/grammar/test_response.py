@@ -15,6 +15,7 @@ from meshinfer.text.grammar.compiler import grammar_of
 from meshinfer.text.grammar.process import split_beginning, vocabulary_of
 from meshinfer.text.grammar.response import answer_grammar, continued_call_grammar, continued_text_grammar
 from meshinfer.text.model import TextModel
+from meshinfer.text.parsing.continuation import BegunResponse
 from meshinfer.wire.grammar_process import Follow
 from meshinfer.wire.requests import Generated
 from tests.tools.text import sentencepiece_tokenizer, tiny_tokenizer
@@ -106,7 +107,7 @@ def test_json_gets_no_second_space_after_closed_reasoning(prompt: str, fits: boo
 
 def test_no_reasoning_follows_the_beginning_of_a_text():
     model, tokenizer = SPECIAL
-    grammar = answer_grammar(model, tokenizer.encode("It is").ids, text=TEXT, continues=True)
+    grammar = answer_grammar(model, tokenizer.encode("It is").ids, text=TEXT, begun=BegunResponse("It is"))
     assert accepts(model, grammar, tokenizer, "Paris")
     assert not accepts(model, grammar, tokenizer, "<think>Hm.</think>Paris")
 

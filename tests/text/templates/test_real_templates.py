@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from llguidance import LLMatcher, LLTokenizer
 
-from meshinfer.api.dialect import GenerationInput, RequestFacts, Tools
+from meshinfer.api.dialect import AnswerFormat, GenerationInput, RequestFacts, Tools
 from meshinfer.api.openai.responses.request import ResponsesApi
 from meshinfer.api.parameters.request_fields import reasoning_arguments
 from meshinfer.api.parameters.structured_output import beginning_of
@@ -312,13 +312,41 @@ def test_a_begun_call_is_completed_and_returned_whole():
         ids = model.encode_text(f" and {rest}", add_special=False)
         assert matcher.consume_tokens([*begun_ids, *ids]), matcher.get_error()
         assert matcher.is_accepting()
-        begun = beginning_of(ask, model, prompt.token_ids).call
-        answer = TextAnswer(model, (), tools=TOOLS, continues=True, has_grammar=True, begun_call=begun)
+        begun = beginning_of(ask, model, prompt.token_ids)
+        answer = TextAnswer(model, (), tools=TOOLS, continues=True, has_grammar=True, begun=begun)
         deltas = [*(answer.push(Generated(*token)) for token in enumerate(ids)), answer.finish()]
         assert [(each.name, json.loads(each.arguments)) for delta in deltas for each in delta.tool_calls] == [call]
         assert not any(delta.text for delta in deltas)
 
     _check_all("continue a call", check)
+
+
+@pytest.mark.parametrize("form", ["field", "markers", "markers, thinking off"])
+def test_begun_reasoning_is_continued_as_reasoning(form: str):
+    def check(family: Family) -> None:
+        model, markers = family.model, family.model.reasoning_markers
+        first, space, _ = THOUGHT.partition(" ")
+        before, _, after = family.completion('{"title": "a"}', [], thinks=True).rstrip().partition(first + space)
+        if not after or not (form == "field" if model.writes_messages else markers):
+            return
+        fields = {"reasoning_content": first} if form == "field" else {"content": f"{markers and markers[0]}\n{first}"}
+        messages, switch = (*START, _says("assistant", "") | fields), family.switches["off" not in form]
+        asked = AnswerFormat("json_schema", json.dumps(_object(title=TEXT)))
+        ask = GenerationInput(ModelId("any"), messages, True, switch, answer_format=asked)
+        (prompt,) = tokenised_prompts(ask, model, 0, 0, 10**6)
+        fresh = model.prompt_text(model.render_chat(START, template_arguments=family.switches[True])) + before + first
+        own, expected = (it.rpartition(START[-1]["content"])[2] for it in (model.prompt_text(prompt.token_ids), fresh))
+        assert "".join(own.split()) == "".join(expected.split()), (own, expected)
+        ids = list(model.encode_text(space + after, add_special=False))
+        matcher = LLMatcher(family.vocabulary, prompt.grammar, log_level=0)
+        assert model.prompt_text(ids[matcher.try_consume_tokens(ids) :]) == ""
+        begun = beginning_of(ask, model, prompt.token_ids)
+        answer = TextAnswer(model, (), prompt_ids=prompt.token_ids, has_grammar=True, begun=begun)
+        deltas = [*(answer.push(Generated(*token)) for token in enumerate(ids)), answer.finish()]
+        assert first + "".join(delta.reasoning for delta in deltas).rstrip() == THOUGHT
+        assert "".join(delta.text for delta in deltas).strip() == '{"title": "a"}'
+
+    _check_all(f"continue reasoning in {form}", check)
 
 
 def test_a_question_keeps_the_prefix_of_an_agents_run():
