@@ -115,8 +115,8 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
 
     If two planners each saw half of the mesh, two placements may claim the same epoch of an instance. Then the lower
     placement id wins on every node, and the nodes of the losing placement free their seats once their sessions have
-    ended. Within an epoch, a committed placement beats one that is only leased. A node that was cut off may return
-    with the lease of a failover that it could not complete.
+    ended. A placement that is only leased displaces no committed one of its epoch, and no intact older one: a node that
+    was cut off may return with the lease of a failover that it could not complete.
     """
     placements: dict[tuple[InstanceId, int], dict[str, Placement]] = defaultdict(dict)
     committed: set[tuple[InstanceId, int, str]] = set()
@@ -133,12 +133,19 @@ def instances(topology: Topology, strangers: Collection[NodeId] = ()) -> tuple[I
     claims: dict[InstanceId, list[tuple[int, str]]] = defaultdict(list)
     for (instance_id, epoch), rivals in placements.items():
         claims[instance_id] += [(epoch, placement_id) for placement_id in rivals]
+
+    def derived(instance_id: InstanceId, epoch: int, placement_id: str) -> Instance:
+        return _derive(topology, instance_id, epoch, placements[instance_id, epoch][placement_id], strangers)
+
     found: list[Instance] = []
     for instance_id in sorted(claims):
-        epoch, placement_id = winner = min(
+        ranked = sorted(
             claims[instance_id], key=lambda claim: (-claim[0], (instance_id, *claim) not in committed, claim[1])
         )
-        instance = _derive(topology, instance_id, epoch, placements[instance_id, epoch][placement_id], strangers)
+        winner = next((claim for claim in ranked if (instance_id, *claim) in committed), ranked[0])
+        instance = derived(instance_id, *winner)
+        if winner != ranked[0] and instance.state not in ("ready", "loading"):
+            instance = derived(instance_id, *(winner := ranked[0]))
         superseded = frozenset(
             (epoch, placement_id)
             for epoch, placement_id in claims[instance_id]

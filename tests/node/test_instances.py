@@ -124,6 +124,14 @@ def test_a_returning_nodes_lease_displaces_no_placement_of_its_epoch(running):
     assert seen(card(running, "ready"), card(leased, "leased"))[0].placement == running
 
 
+@pytest.mark.parametrize(("state", "epoch"), [("ready", 1), ("cut", 2)])
+def test_a_lease_of_a_higher_epoch_displaces_only_a_broken_placement(state, epoch):
+    cards = [holding(node, report(index, state)) for index, node in enumerate(IDS)]
+    alone = replace(PLACED, seats=(Seat(NodeId("dan"), 0, 6),))
+    returning = holding("dan", report(0, "leased", epoch=2, placement=alone), placements=(alone,))
+    assert seen(*cards, returning)[0].epoch == epoch
+
+
 def test_card_counts_only_for_seats_of_its_own_node():
     """A node cannot announce a seat that the placement gives to another node."""
     cards = [holding("ada", report(0), report(1), report(2)), holding("bea"), holding("cam")]

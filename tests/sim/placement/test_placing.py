@@ -322,6 +322,7 @@ def test_instance_without_epochs_left_is_replaced_by_another_replica(is_shown: b
         if is_shown:
             ask = Lease(before.instance_id, LAST_EPOCH, before.placement, index, 1, LAST_EPOCH)
             assert (await seats.lease(ask, holder.node_id)).granted
+            await seats.commit(SeatRef(before.instance_id, LAST_EPOCH, before.placement.placement_id))
         else:  # only that node knows of the epoch
             await seats.release(SeatRef(before.instance_id, LAST_EPOCH, before.placement.placement_id))
             for runner in cluster.fabric.runners_of(holder.node_id):
