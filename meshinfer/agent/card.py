@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import sys
 from collections.abc import Sequence
 from typing import TypedDict
@@ -122,8 +123,8 @@ async def refresh_card(
     own_card: OwnCard, store: ModelStore, parts: PartStore, transfers: Transfers, mesh: Mesh
 ) -> None:
     """Keep the card up to date with outside changes: models on disk, optional packages, and the machine's load."""
-    others, polled_at = OthersLoad(), trio.current_time()
-    scanned, scanned_at = None, polled_at
+    others, polled_at = OthersLoad(), -math.inf  # the first card's sample was brief, so replace it soon
+    scanned, scanned_at = None, trio.current_time()
 
     def poll(card: NodeCard, nodes: Sequence[NodeCard]) -> tuple[object, tuple[TransferReport, ...], int]:
         observe_versions(store, nodes)

@@ -29,6 +29,7 @@ from meshinfer.machine.facts import MachineFacts, measure_with, settings_on
 from meshinfer.machine.gpu_nodes import FurtherNode, GpuShare, take_device, warn_of_unused
 from meshinfer.machine.hardware import HardwarePorts, NodeHardware
 from meshinfer.machine.installed_engines import INSTALLED
+from meshinfer.machine.other_programs import with_first_load
 from meshinfer.mesh.address_book import FILE_NAME as ADDRESS_BOOK
 from meshinfer.mesh.address_book import AddressBook
 from meshinfer.mesh.links.wifi_check import WifiCheck
@@ -166,7 +167,7 @@ class AgentNetwork:
                 known = AddressBook(settings.home / ADDRESS_BOOK).entries()
                 roster = Roster(setup.join_code).with_members(map(RosterEntry, known))
             self.roster = RosterKeeper(self.transport, self.keyring, settings.home, roster)
-        card = first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts)
+        card = with_first_load(first_card(self.transport.node_id, setup.name, settings, setup.machine, store, parts))
         main_node_id = setup.further.main_node_id if setup.further else ""
         self.own_card = OwnCard(
             replace(card, main_node_id=main_node_id, engine_channels=setup.engine_channels), settings.home

@@ -23,7 +23,12 @@ from meshinfer.topology.card import NodeCard
 LOOK_SECONDS = 10.0
 """Interval between CPU load measurements. Each lists this process's children, which takes 5 ms with 300 processes."""
 SMOOTHING = 0.5
-"""Weight of the newest sample in the moving average of the load. A sample 30 s old has an eighth of this weight."""
+"""Weight of the newest sample in the moving average of the load. A sample 30 s old has an eighth of this weight.
+
+The first samples weigh more, in proportion to their durations, because the average has no earlier ones.
+"""
+FIRST_LOOK_SECONDS = 0.1
+"""Duration of the sample for a node's first card. It delays the agent's start, and is precise to about a tenth."""
 LOAD_STEP = 0.1
 """Smallest change of other programs' share of all CPU cores that is announced. Less does not matter to a planner."""
 CALM_CORES = 0.25
@@ -118,18 +123,20 @@ def read_cpu_seconds(with_children: bool = True) -> CpuSeconds:
 class OthersLoad:
     """Tracks a moving average of the share of the CPU that other programs use."""
 
-    def __init__(self) -> None:
-        self._before = read_cpu_seconds()
+    def __init__(self, read: Callable[[], CpuSeconds] = read_cpu_seconds) -> None:
+        self._read, self._before = read, read()
+        self._sampled_seconds = 0.0
         self.share = 0.0
         self.is_starved = False
         """Whether other programs left this process hardly any processor time at the last measurement."""
 
     def look(self) -> float:
         """Sample the CPU counters, and return the moving average of other programs' share of all cores."""
-        now = read_cpu_seconds()
+        now = self._read()
         share = others_share(self._before, now)
         if share is not None:
-            self.share += SMOOTHING * (share - self.share)
+            self._sampled_seconds += (seconds := now.possible - self._before.possible)
+            self.share += max(SMOOTHING, seconds / self._sampled_seconds) * (share - self.share)
         self._before = now
         is_full = (self.share if share is None else share) >= _FULL_SHARE
         self.is_starved = is_full and all(_own_core_share() < _STARVED_SHARE for _ in range(_TRIALS))
@@ -153,6 +160,16 @@ def is_news(card: NodeCard, load: float) -> bool:
     if replace(card, load=load).slowdown != card.slowdown:
         return load < card.load or load > card.load + LOAD_STEP / 2
     return abs(load - card.load) > LOAD_STEP
+
+
+def with_first_load(
+    card: NodeCard, read: Callable[[], CpuSeconds] = read_cpu_seconds, sleep: Callable[[float], None] = time.sleep
+) -> NodeCard:
+    """Add a brief sample of the load to a node's first card. Without it, a busy node would look idle to planners."""
+    before = read()
+    sleep(FIRST_LOOK_SECONDS)
+    load = round(others_share(before, read()) or 0.0, 2)
+    return replace(card, load=load) if is_news(card, load) else card
 
 
 def wait_for_calm(

@@ -16,6 +16,7 @@ from meshinfer.machine.other_programs import (
     probe_loads,
     read_cpu_seconds,
     wait_for_calm,
+    with_first_load,
 )
 
 START = CpuSeconds(all=100.0, own=10.0, possible=1000.0)
@@ -84,3 +85,13 @@ def test_a_probe_waits_a_limited_time_for_other_programs(busy_seconds: float, wa
 )
 def test_a_burst_during_a_probe_counts_as_its_peak_load(shares: list[float], loads: tuple[float, float]):
     assert probe_loads(shares, cores=2) == loads
+
+
+def test_a_node_that_has_just_started_on_a_busy_machine_does_not_look_idle():
+    def readings(*moments: tuple[float, float]):
+        return iter([CpuSeconds(busy, 0.0, possible) for busy, possible in moments]).__next__
+
+    card = node_card("ada", cpu_cores=8)
+    assert with_first_load(card, readings((0, 0), (0.6, 0.8)), lambda _: None).load == 0.75
+    others = OthersLoad(readings((0, 0), (12, 16), (72, 96), (72, 176)))
+    assert [others.look() for _ in range(3)] == [0.75, 0.75, 0.38]
