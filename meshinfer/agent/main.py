@@ -123,12 +123,12 @@ async def run_agent(
     on_change: Callable[[Topology, frozenset[NodeId]], None] | None = None,
     *,
     further: FurtherNode | None = None,
-    patience: trio.CancelScope | None = None,
+    departure_wait: trio.CancelScope | None = None,
     save_setting: Callable[[str, object], None] | None = None,
 ) -> None:
     """Run this node until cancelled, then leave the mesh and stop every runner, which takes up to a minute.
 
-    Cancelling again does not shorten the departure; cancelling `patience` does.
+    Cancelling again does not shorten the departure; cancelling `departure_wait` does.
 
     Args:
         settings: this agent's configuration.
@@ -137,7 +137,7 @@ async def run_agent(
         on_change: called at start-up, after each change, and every few seconds, with the topology and the nodes that
             have left on purpose.
         further: set if another agent has started this one for an additional GPU.
-        patience: limits the departure's wait for hand-overs and responses.
+        departure_wait: limits the departure's wait for hand-overs and responses.
         save_setting: stores a setting that a user has changed through the API, for later starts. Called in a thread.
 
     Raises:
@@ -167,7 +167,9 @@ async def run_agent(
                 agent = AgentParts(setup, warnings, save_setting or (lambda _field, _value: None))
                 # The API port stays open during a restart with a new identity, so clients wait and are not refused.
                 with listener.dup() as own_listener:
-                    await _run_until_left(agent, own_listener, certificate, on_step, on_started, on_change, patience)
+                    await _run_until_left(
+                        agent, own_listener, certificate, on_step, on_started, on_change, departure_wait
+                    )
                 if not agent.is_identity_spent:
                     break
                 setup = await setup.with_new_identity()
@@ -181,7 +183,7 @@ async def _run_until_left(
     on_step: Callable[[str], None],
     on_started: Callable[[Started], None],
     on_change: Callable[[Topology, frozenset[NodeId]], None] | None,
-    patience: trio.CancelScope | None,
+    departure_wait: trio.CancelScope | None,
 ) -> None:
     setup, settings, mesh = agent.setup, agent.setup.settings, agent.network.mesh
     begin_ticks(agent.services.this_node.dormancy)
@@ -210,9 +212,9 @@ async def _run_until_left(
                 # services keep running while seats are handed over, responses end and the departure is announced.
                 nursery.cancel_scope.shield = True
                 await agent.asked_to_leave.wait()
-                # `patience` is a cancel scope, which can be entered only once. If the agent is about to restart with a
+                # `departure_wait` is a cancel scope, which can be entered only once. If the agent is about to restart with a
                 # new identity, save that scope for the final shutdown.
-                await _leave(agent.services, mesh, setup.name, None if agent.is_identity_spent else patience)
+                await _leave(agent.services, mesh, setup.name, None if agent.is_identity_spent else departure_wait)
                 close.set()  # the HTTP server flushes its remaining responses before it closes
             nursery.cancel_scope.cancel()
         outer.cancel_scope.cancel()
@@ -375,10 +377,10 @@ async def _report_changes(mesh: Mesh, on_change: Callable[[Topology, frozenset[N
             await watch.changed()
 
 
-async def _leave(services: Services, mesh: Mesh, name: str, patience: trio.CancelScope | None) -> None:
+async def _leave(services: Services, mesh: Mesh, name: str, departure_wait: trio.CancelScope | None) -> None:
     try:
         with trio.move_on_after(LEAVE_SECONDS):
-            await services.leave(f"node {name} left", patience)
+            await services.leave(f"node {name} left", departure_wait)
     finally:  # always announce the departure, or peers would wait until they declare this node dead
         with trio.move_on_after(GOODBYE_SECONDS):
             await mesh.leave()

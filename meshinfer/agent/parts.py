@@ -267,7 +267,7 @@ class AgentParts:
             layers_path=files.layers_path,
             start_runner=RunnerProcess.start,
             open_channel=lambda offer: open_origin_channel(
-                offer, certificate, timeout_seconds=DIAL_SECONDS, patience_seconds=mesh.patience_seconds()
+                offer, certificate, timeout_seconds=DIAL_SECONDS, timeouts=mesh.timeouts
             ),
             origin_certificate_der=certificate.der,
             shared_port=network.shared_port,

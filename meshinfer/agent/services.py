@@ -143,17 +143,17 @@ class Services(NamedTuple):
         loads = seats.loads_standby or any(each.state == "loading" for each in own.seats)  # counts preloading too
         return self.is_working() or transfers or loads or seats.runners.probe_gate.is_measuring
 
-    async def leave(self, reason: str, patience: trio.CancelScope | None = None) -> None:
+    async def leave(self, reason: str, departure_wait: trio.CancelScope | None = None) -> None:
         """Leave gracefully: refuse new work, hand seats over, wait for running responses, then free the other seats.
 
         The wait covers the responses to this node's own clients, and the responses on seats that no other node could
-        take over. It also lets the nodes that took over layers fetch the prefix cache for them. Cancelling `patience`
+        take over. It also lets the nodes that took over layers fetch the prefix cache for them. Cancelling `departure_wait`
         ends the wait early. This node's clients then receive an error, and the other nodes repair the instances.
         """
         self.this_node.dormancy.note_activity()
         self.this_node.start_draining()
         try:
-            with patience or trio.CancelScope() as waiting:
+            with departure_wait or trio.CancelScope() as waiting:
                 async with trio.open_nursery() as nursery:
                     for each in (self.detached, self.batches):
                         nursery.start_soon(each.hand_over)

@@ -24,7 +24,7 @@ from meshinfer.wire.detached import MAX_BATCH, RequestHeader, SealedReply, Unsea
 from meshinfer.wire.warning_topics import WarningTopic
 
 _RETRIES = Backoff(2.0, 30.0)
-_PATIENCE_SECONDS = 5.0
+_WAIT_SECONDS = 5.0
 """A node that has just started waits this long for a peer with the ids, before it warns."""
 
 
@@ -48,7 +48,7 @@ class Unsealing:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ask_new_peers)
-            await trio.sleep(_PATIENCE_SECONDS)
+            await trio.sleep(_WAIT_SECONDS)
             self._warning = ""
             self.update_warning()
 

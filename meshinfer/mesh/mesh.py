@@ -31,6 +31,7 @@ from meshinfer.base.change_signal import Watch
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.base.node_names import called, known_names, note_models, note_name
 from meshinfer.base.ticks import sleep_to_tick
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.config import PROBE_BYTES_PER_HOUR
 from meshinfer.mesh.address_book import FILE_NAME, AddressBook
 from meshinfer.mesh.address_upkeep import AddressUpkeep
@@ -168,6 +169,8 @@ class Mesh:
         self._membership = Membership()
         self._driver = MembershipDriver(self._membership, self._perform, settings.is_asleep)
         self._view = View(sign(own_card.card, (), transport.sign))
+        self.timeouts = self._view.timeouts = Timeouts()
+        transport.use_timeouts(self.timeouts)
         self._dropouts = Dropouts(transport, self._driver.standstills, self.call)
         self._pinger = Pinger(transport, self._on_ping)
         self._gossip = Gossip(
@@ -482,20 +485,14 @@ class Mesh:
 
     def _update_patience(self) -> None:
         """Grant overloaded neighbours patience, and stretch the other timeouts by the failure detector's patience."""
-        longest, now = 0.0, trio.current_time()
-        for peer in [each.node for each in self._membership.members() if each.state != "left"]:
+        live, dead, now = list[float](), list[float](), trio.current_time()
+        for peer, state in [(each.node, each.state) for each in self._membership.members() if each.state != "left"]:
             heard = self._view.get(peer) if peer in self._transport.peers() else None
             if heard and "overloaded" in (self._own_card.card.pace, heard.card.pace):
                 self._driver.tell(Overloaded(peer))
             self._pinger.be_patient(peer, seconds := self._membership.patience_seconds(peer, now))
-            longest = max(longest, seconds)
-        if longest != self._view.patience_seconds:
-            self._view.patience_seconds = longest
-            self._transport.be_patient(longest)
-
-    def patience_seconds(self) -> float:
-        """The longest silence that false alarms or overload have earned any neighbour. Normally 0."""
-        return self._view.patience_seconds
+            (dead if state == "dead" else live).append(seconds)
+        self.timeouts.update(live, dead)
 
     def _has_slow_end(self, peer: NodeId) -> bool:
         heard = self._view.get(peer)

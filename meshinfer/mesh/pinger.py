@@ -243,7 +243,7 @@ class Pinger:
             self._nursery.start_soon(self._ping, peer, b"now")
 
     def be_patient(self, peer: NodeId, seconds: float) -> None:
-        """Ping `peer` rarely, and wait up to `seconds` for each reply. 0 restores the usual schedule."""
+        """Ping `peer` rarely, and wait `seconds` longer for each reply. 0 restores the usual schedule."""
         if turns := self._turns.get(peer):
             turns.patience_seconds = seconds
 
@@ -281,7 +281,7 @@ class Pinger:
         self._sent += 1
         self._on_event(PingSent(peer))
         is_long, turns.has_long_ping = not turns.has_long_ping, True
-        timeout_seconds = max(LONG_DEADLINE_SECONDS if is_long else PING_DEADLINE_SECONDS, turns.patience_seconds)
+        timeout_seconds = (LONG_DEADLINE_SECONDS if is_long else PING_DEADLINE_SECONDS) + turns.patience_seconds
         try:
             answer = await self._transport.call(peer, PING, payload, timeout_seconds)
         except MeshinferError:

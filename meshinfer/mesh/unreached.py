@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from meshinfer.base.ids import NodeId
 
-PATIENCE_SECONDS = 8.0
+WARN_AFTER_SECONDS = 8.0
 """Delay before warning that a running node is unreachable. It lets both ends dial and try relays.
 
 A lower value would cause warnings about nodes that are merely slow to connect.
@@ -76,6 +76,6 @@ class UnreachedNodes:
         self._nodes = {node: each for node, each in self._nodes.items() if node not in reached}
 
     def oldest(self, now: float) -> Sighting | None:
-        """Return the node that has been unreachable the longest, or None if that is under `PATIENCE_SECONDS`."""
+        """Return the node that has been unreachable the longest, or None if that is under `WARN_AFTER_SECONDS`."""
         self._nodes = {node: each for node, each in self._nodes.items() if now < each.until}
-        return next((each for each in self._nodes.values() if now >= each.since + PATIENCE_SECONDS), None)
+        return next((each for each in self._nodes.values() if now >= each.since + WARN_AFTER_SECONDS), None)

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from meshinfer.base.ids import NodeId
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.mesh.announcement import Heard
 from meshinfer.mesh.neighbours import rarity
 from meshinfer.topology.card import NodeCard
@@ -107,8 +108,8 @@ class View:
         self._own = own
         self._entries: dict[NodeId, _Entry] = {}
         """Announcements of other nodes that had not expired at the last `expire`."""
-        self.patience_seconds = 0.0
-        """Added to each announcement's lifetime while a neighbour is slow to answer."""
+        self.timeouts = Timeouts()
+        """Extends each announcement's lifetime while a neighbour is slow to answer."""
         self._expired: dict[NodeId, tuple[CardVersion, float, str]] = {}
         """For each node whose announcement expired: that announcement's version, its expiry time and the node's name."""
         self._bytes = 0
@@ -270,7 +271,7 @@ class View:
 
     def _has_expired(self, entry: _Entry, now: float) -> bool:
         lifetime_seconds = self._bounds.lifetime_seconds * rarity(self.count) * entry.heard.slowdown
-        return now - entry.received >= lifetime_seconds + self.patience_seconds
+        return now - entry.received >= self.timeouts.extended(lifetime_seconds)
 
     def _drop(self, node: NodeId, now: float) -> None:
         entry = self._entries.pop(node)

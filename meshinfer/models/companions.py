@@ -48,7 +48,7 @@ def pulling_beside(
     if companion is None:
         yield show
         return
-    latest, heard_at, patience_seconds = Progress("", 0, 0), math.inf, math.inf
+    latest, heard_at, allowed_seconds = Progress("", 0, 0), math.inf, math.inf
 
     def note(progress: Progress) -> None:
         nonlocal latest, heard_at
@@ -57,7 +57,7 @@ def pulling_beside(
             latest, heard_at = progress, time.monotonic()
 
     async def cancel_when_stalled(scope: trio.CancelScope) -> None:
-        await wait_until(lambda: time.monotonic() - heard_at >= patience_seconds, _POLL_SECONDS)
+        await wait_until(lambda: time.monotonic() - heard_at >= allowed_seconds, _POLL_SECONDS)
         scope.cancel()
 
     async def get() -> None:
@@ -80,10 +80,10 @@ def pulling_beside(
         yield show_model
         if even_if_stored and once.acquire(blocking=False):
             thread.start()
-        patience_seconds = STALL_SECONDS
+        allowed_seconds = STALL_SECONDS
         while thread.is_alive():
             if latest.total_bytes:
                 show(latest)
             thread.join(_POLL_SECONDS)
     finally:
-        patience_seconds = 0.0
+        allowed_seconds = 0.0

@@ -8,6 +8,7 @@ from typing import Protocol
 
 import trio
 
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.wire.runner_control import (
     AgentMessage,
     Listening,
@@ -30,8 +31,8 @@ class Runner(Protocol):
         ...
 
     @property
-    def cpu_seconds(self) -> float:
-        """The CPU time that the process has used; 0 if that is unknown."""
+    def activity(self) -> ProcessActivity:
+        """The process's use of the CPU and the disk so far."""
         ...
 
     @property

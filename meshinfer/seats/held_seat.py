@@ -14,6 +14,7 @@ from meshinfer.node.instances import AHEAD, Instance
 from meshinfer.seats.runner_facts import RunnerFacts, SeatUsage
 from meshinfer.seats.runner_progress import LOADING_FACTOR, SLOWEST_BYTES_PER_SECOND, offload_seconds
 from meshinfer.seats.seat_states import NEXT_ROLE, NEXT_STATE, ROLES, RoleTraits, SeatEvent, SeatRole
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.topology.card import SeatReport, SeatState
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import DIRECT, Placement
@@ -231,11 +232,11 @@ class HeldSeat:
         if self.runner.is_connected and self.apply("linked"):
             self.usage = replace(self.usage, used_at=now)
 
-    def check_runner(self, now: float, cpu_seconds: float) -> SeatVerdict | None:
+    def check_runner(self, now: float, activity: ProcessActivity) -> SeatVerdict | None:
         """Record a liveness check that ran on time. Returns a `kill` for a silent runner or a stalled load."""
         if not self.has_process:
             return None
-        self.runner = replace(self.runner, watch=self.runner.watch.checked(cpu_seconds))
+        self.runner = self.runner.checked(activity, now)
         if self.runner.watch.is_silent(now, self.silence_factor):
             return SeatVerdict("kill", "its runner is alive but sends no heartbeats")
         if self.is_loading and self.runner.watch.is_stalled:

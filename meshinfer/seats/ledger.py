@@ -24,6 +24,7 @@ from dataclasses import replace
 
 from meshinfer.base.errors import BadInput, Refused
 from meshinfer.base.ids import InstanceId, NodeId
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.node.instances import Instance
 from meshinfer.seats.epochs import DeletedMeanwhile, EpochBook, StaleEpoch
 from meshinfer.seats.held_seat import HeldSeat, SeatKey, SeatVerdict
@@ -33,6 +34,7 @@ from meshinfer.seats.memory_budget import MemoryBudget
 from meshinfer.seats.runner_facts import RunnerFacts
 from meshinfer.seats.runner_progress import RunnerProgress, is_late, offload_first_use_seconds
 from meshinfer.seats.seat_effects import EndRunner, RebindRunner, SeatEffect, StartRunner
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.topology.card import SeatReport
 from meshinfer.topology.devices import MAIN_POOL
 from meshinfer.topology.placement import Placement
@@ -55,13 +57,13 @@ class SeatLedger:
         compile_seconds: float = 0.0,
         wait_seconds: float = 0.0,
         first_use_seconds: float = 0.0,
+        timeouts: Timeouts | None = None,
     ) -> None:
         self._node_id = node_id
         self._wait_seconds = wait_seconds
         self._usable = {MAIN_POOL: usable_bytes}
         self._lease_seconds = lease_seconds
-        self.patience_seconds = 0.0
-        """The mesh's patience with slow nodes. Deadlines grow by twice this, because a lease and its commit may both be late."""
+        self._timeouts = timeouts or Timeouts()
         self._load_stall_seconds = load_stall_seconds + compile_seconds
         self._compile_seconds, self._first_use_seconds = compile_seconds, first_use_seconds
         self._seats: dict[SeatKey, HeldSeat] = {}
@@ -289,14 +291,14 @@ class SeatLedger:
         if seat := self._seats.get(key):
             seat.runner = replace(seat.runner, last_progress_at=now)
 
-    def look_at_runners(self, now: float, cpu_seconds: Mapping[SeatKey, float] = {}) -> list[SeatEffect]:
+    def look_at_runners(self, now: float, activities: Mapping[SeatKey, ProcessActivity] = {}) -> list[SeatEffect]:
         """Fail seats whose runner is silent or stalled. The caller must check every `runner_progress.LOOK_SECONDS`.
 
-        `cpu_seconds` has the CPU time of the runners that are loading.
+        `activities` describes the processes of the runners that are loading.
         """
         was_late, self._checked_at = is_late(now - self._checked_at), now
         seats = [] if was_late else list(self._seats.values())
-        verdicts = ((seat, seat.check_runner(now, cpu_seconds.get(seat.key, 0.0))) for seat in seats)
+        verdicts = ((seat, seat.check_runner(now, activities.get(seat.key, ProcessActivity()))) for seat in seats)
         return [effect for seat, verdict in verdicts for effect in self._enforce(seat, verdict, now)]
 
     def woke(self, now: float) -> None:
@@ -389,8 +391,9 @@ class SeatLedger:
         return min(due, default=None)
 
     def _deadlines(self, seat: HeldSeat) -> list[tuple[float, SeatVerdict]]:
-        extra_seconds = 0.0 if seat.state == "failed" else 2 * self.patience_seconds
-        return [(at + extra_seconds, verdict) for at, verdict in seat.deadlines(self._load_stall_seconds)]
+        waits = 0 if seat.state == "failed" else 2  # a lease and its commit may both be late
+        due = seat.deadlines(self._load_stall_seconds)
+        return [(self._timeouts.extended(at, waits=waits), verdict) for at, verdict in due]
 
     # --- queries --------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from typing import Literal
 
 from meshinfer.seats.load_progress import LoadMeter, LoadStep
 from meshinfer.seats.runner_progress import RunnerProgress
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.topology.speculation import SpeculationReport
 from meshinfer.wire.runner_control import Heartbeat, Linked, Listening, Loaded, Loading, RunnerMessage
 
@@ -44,7 +45,8 @@ class RunnerFacts:
         meter = self.meter.counted(step, done_bytes, total_bytes, now)
         facts = replace(self, meter=meter, progress=max(self.progress, meter.done))
         if done_bytes != self.done_bytes and (step == "read" or self.phase == "starting"):
-            return replace(facts, done_bytes=done_bytes, last_progress_at=now)
+            # The runner may have freed buffers, so measure the next layer's reading from its own start.
+            return replace(facts, done_bytes=done_bytes, last_progress_at=now, watch=replace(self.watch, taken_bytes=0))
         return facts
 
     def heard(self, message: RunnerMessage, now: float) -> RunnerFacts:
@@ -62,6 +64,11 @@ class RunnerFacts:
                 return replace(self, resident_bytes=message.active_bytes)
             case _:
                 return self
+
+    def checked(self, activity: ProcessActivity, now: float) -> RunnerFacts:
+        """Count a liveness check. Data that arrives from the disk is progress, also within a layer."""
+        progressed_at = now if self.watch.has_read(activity) else self.last_progress_at
+        return replace(self, watch=self.watch.checked(activity), last_progress_at=progressed_at)
 
     def rebound(self, now: float) -> RunnerFacts:
         """Return the runner's state for the next epoch's seat. An unfinished load keeps its stall deadline."""

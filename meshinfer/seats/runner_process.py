@@ -25,7 +25,8 @@ from meshinfer.system.processes import (
     KILLED_SECONDS,
     PIPE,
     SOCKET_ARGUMENT,
-    used_cpu_seconds,
+    ProcessActivity,
+    process_activity,
 )
 from meshinfer.system.signals import is_illegal_instruction, killed_by
 from meshinfer.wire.codec import MAX_MESSAGE_BYTES
@@ -103,8 +104,8 @@ class RunnerProcess:
         return self._started_at
 
     @property
-    def cpu_seconds(self) -> float:
-        return used_cpu_seconds(self.pid)
+    def activity(self) -> ProcessActivity:
+        return process_activity(self.pid)
 
     @property
     def listening(self) -> Listening | None:

@@ -17,6 +17,9 @@ A runner that is loading gets more time:
     silent    after three times as long, since the disk and other processes' memory delay it
     stalled   it has not finished a layer in the time that the layer's size allows, not counting waits for a core
 
+Neither applies while it reads from its disk or waits for it, because a replacement would be just as slow. A disk that
+delivers nothing ends the load after the setting `load_stall_seconds`.
+
 While a runner encodes an image, it has the same heartbeat timeout as during loading, and counts as stuck after
 `STUCK_ENCODER_SECONDS`.
 
@@ -31,6 +34,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.topology.compile_times import GPU_FIRST_USE_SECONDS
 from meshinfer.topology.placement import Offload
 from meshinfer.wire.runner_control import Heartbeat, Listening, Loading, RunnerMessage
@@ -149,6 +153,8 @@ smollm2-135m on two busy cores.
 """
 HEARTBEAT_CPU_SECONDS = 0.005
 """Most CPU time that heartbeats take between two checks. A loading runner that uses no more counts as blocked."""
+LEAST_READ_BYTES = 512 * 1024
+"""Growth of a loading runner's `ProcessActivity.taken_bytes` that counts as progress. Heartbeats cause far less."""
 OFFLOAD_SECONDS = 60.0
 """Extra time allowed for a step of a seat that offloads to a GPU or a disk.
 
@@ -184,9 +190,11 @@ class RunnerProgress:
     waits_since: float = math.inf
     """Since when the runner has had sessions but run no step; infinite if it is computing or has no sessions."""
     layer_seconds: float = 0.0
-    """Time since the runner last finished loading a layer, without waits for a core (`checked`)."""
+    """Time since the runner last finished a layer or read data, without waits for a core or the disk (`checked`)."""
     cpu_seconds: float = 0.0
     """The CPU time of a loading runner's process at the last check."""
+    taken_bytes: int = 0
+    """The `ProcessActivity.taken_bytes` of a loading runner when it last made progress."""
     next_bytes: int = 0
     """Size of the layer that the runner is loading; 0 if it is loading none."""
     compile_seconds: float = 0.0
@@ -226,12 +234,21 @@ class RunnerProgress:
             waits_since=min(self.waits_since, now) if waits else math.inf,
         )
 
-    def checked(self, cpu_seconds: float) -> RunnerProgress:
+    def has_read(self, activity: ProcessActivity) -> bool:
+        return activity.taken_bytes >= self.taken_bytes + LEAST_READ_BYTES
+
+    def checked(self, activity: ProcessActivity) -> RunnerProgress:
         """Count a liveness check that the agent ran on schedule.
 
         A runner that computed since the last check is charged only its CPU time, because a replacement would wait just
         as long for a core. One that is blocked, or loops on a core of its own, is charged the whole interval.
         """
+        cpu_seconds = activity.cpu_seconds
+        if self.has_read(activity):
+            taken_bytes = activity.taken_bytes
+            return replace(self, silent_looks=0, layer_seconds=0.0, cpu_seconds=cpu_seconds, taken_bytes=taken_bytes)
+        if activity.waits_for_disk:  # A page fault may hold the GIL, and so delay the heartbeats too.
+            return replace(self, cpu_seconds=cpu_seconds)
         used_seconds = cpu_seconds - self.cpu_seconds
         has_waited = HEARTBEAT_CPU_SECONDS < used_seconds < LOOK_SECONDS
         layer_seconds = self.layer_seconds + (used_seconds if has_waited else LOOK_SECONDS)

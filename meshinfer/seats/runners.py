@@ -544,7 +544,7 @@ class SeatRunners:
                 await runner.heard.wait()
                 return
             if (left_seconds := left_seconds - 1) < LISTEN_SECONDS:
-                before, used_seconds = used_seconds, runner.cpu_seconds
+                before, used_seconds = used_seconds, runner.activity.cpu_seconds
                 if 0 < before < used_seconds < PROCESS_SECONDS:
                     left_seconds = LISTEN_SECONDS
                     self._ledger.runner_starts(held.key, trio.current_time())
@@ -564,15 +564,15 @@ class SeatRunners:
                     self._ledger.woke(now)
                     for held in self._held.values():
                         notifying.start_soon(_send_to_runner, held.runner, SlowHeartbeats(is_dormant))
-                cpu_seconds = {key: held.runner.cpu_seconds for key, held in self._held.items() if held.loads}
-                if effects := self._ledger.look_at_runners(now, cpu_seconds):
+                activities = {key: held.runner.activity for key, held in self._held.items() if held.loads}
+                if effects := self._ledger.look_at_runners(now, activities):
                     await self.perform(effects)
                 out_of_reach = self._this_node.mesh.out_of_reach()
                 for key, lost in self._ledger.unreachable_channels(out_of_reach, now):
                     if held := self._held.get(key):
                         await self._heard(held, lost)  # handled as if its runner had reported it
                 reached = self._this_node.mesh.topology().by_id.keys() - out_of_reach
-                self._ledger.patience_seconds = patience_seconds = self._this_node.mesh.patience_seconds()
+                patience_seconds = self._this_node.mesh.timeouts.patience_seconds
                 for held in list(self._held.values()):
                     for certificate_der in held.origins.vanished(reached, now):
                         # Send in the background: a frozen runner's full socket would block this loop, which has to

@@ -117,6 +117,7 @@ class SeatService:
             step_compile_seconds(this_node.own_card()),
             settings.node_wait_seconds,
             shape_compile_seconds(this_node.own_card()),
+            this_node.mesh.timeouts,
         )
         self.runners = SeatRunners(this_node, self._ledger, self._changed)
         gate = self.runners.probe_gate

@@ -331,7 +331,7 @@ class RunnerChannels:
             await channels.aclose(channels.lost or "this node is shutting down")
 
     async def _connect(self, instance: Instance) -> InstanceChannels:
-        seconds = CONNECT_SECONDS + 2 * self._this_node.mesh.patience_seconds()  # either stage may be late
+        seconds = self._this_node.mesh.timeouts.extended(CONNECT_SECONDS, waits=2)  # either stage may be late
         try:
             with trio.fail_after(seconds):
                 last_index = instance.placement.stages[-1][0]

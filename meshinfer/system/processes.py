@@ -23,6 +23,7 @@ either, but stays in the caller's session, so Ctrl-C ends it and it can ask for 
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import queue
 import socket
@@ -35,7 +36,9 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
 from typing import IO, Any, NamedTuple, NoReturn
 
 from meshinfer.base.errors import ERRORS_BY_CODE, DeadlineExceeded, MeshinferError, OutOfMemory, ProtocolError, facts_in
@@ -247,6 +250,37 @@ def _resident_bytes(pid: int) -> int:
 def used_cpu_seconds(pid: int) -> float:
     """The CPU time of a child. 0 if it has ended."""
     return _usage(pid, lambda process: sum(process.cpu_times()[:2]))
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessActivity:
+    """The signs by which a slow process differs from one that hangs. A system that lacks one gives 0 or False."""
+
+    cpu_seconds: float = 0.0
+    taken_bytes: int = 0
+    """Its resident memory plus what it has read from disks. This grows while it loads a file, mapped or not."""
+    waits_for_disk: bool = False
+
+
+def process_activity(pid: int) -> ProcessActivity:
+    return ProcessActivity(used_cpu_seconds(pid), int(_usage(pid, _taken_bytes)), _waits_for_disk(pid))
+
+
+def _taken_bytes(process: Any) -> int:
+    memory = process.memory_info()
+    read_bytes = getattr(memory, "pageins", 0) * mmap.PAGESIZE  # macOS
+    if sys.platform == "linux" and hasattr(process, "io_counters"):  # Windows counts reads from pipes too
+        read_bytes = process.io_counters().read_bytes
+    return memory.rss + read_bytes
+
+
+def _waits_for_disk(pid: int) -> bool:
+    """Whether any thread is in uninterruptible sleep. Only Linux shows that."""
+    for stat in Path(f"/proc/{pid}/task").glob("*/stat") if sys.platform == "linux" else ():
+        with suppress(OSError):  # the thread has ended
+            if stat.read_bytes().rpartition(b")")[2].startswith(b" D"):
+                return True
+    return False
 
 
 def _usage(pid: int, of: Callable[[Any], float]) -> float:

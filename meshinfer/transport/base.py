@@ -25,6 +25,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import DeadlineExceeded, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.base.timeouts import Timeouts
 
 MAX_GOSSIP_BYTES = 64 * 1024
 """The size limit for a gossip message. RPC requests and replies are limited by `wire.codec.MAX_MESSAGE_BYTES`."""
@@ -115,8 +116,8 @@ class Transport(Protocol):
         """Connect to `host:port`. Raises PeerLost if `expected` is given and another node answers."""
         ...
 
-    def be_patient(self, seconds: float) -> None:
-        """Add `seconds` to the time limits for handshakes and for silent connections, because a peer is overloaded."""
+    def use_timeouts(self, timeouts: Timeouts) -> None:
+        """Let `timeouts` extend the time limits for handshakes and for silent connections."""
 
     async def disconnect(self, peer: NodeId) -> None:
         """Close all connections to `peer`. Either side may dial again."""

@@ -15,6 +15,7 @@ from functools import partial
 import trio
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.transport.certificates import Certificate, client_context, server_name
 from meshinfer.transport.dialling import (
     ANSWER_SECONDS,
@@ -103,7 +104,7 @@ class OriginChannel:
 
 
 async def open_origin_channel(
-    offer: ChannelOffer, certificate: Certificate, *, timeout_seconds: float, patience_seconds: float = 0.0
+    offer: ChannelOffer, certificate: Certificate, *, timeout_seconds: float, timeouts: Timeouts | None = None
 ) -> OriginChannel:
     """Open the offered channel. The runner has accepted it when this returns.
 
@@ -115,7 +116,7 @@ async def open_origin_channel(
         certificate: this origin's certificate, already sent to the runner's agent. All channels to one instance must
             use the same certificate, because the last stage identifies a session's origin by its fingerprint.
         timeout_seconds: for all attempts together.
-        patience_seconds: added to that and to each TLS handshake, because a node is overloaded.
+        timeouts: extends that limit, and that of each TLS handshake.
 
     Raises:
         Unanswered: see `transport.dialling.is_unanswered`.
@@ -125,7 +126,8 @@ async def open_origin_channel(
     # `client_context` writes a temporary file, which takes seconds on a busy disk. Pings must be answered meanwhile.
     context = await trio.to_thread.run_sync(client_context, certificate, offer.certificate_der, abandon_on_cancel=True)
     failures: list[MeshinferError] = [PeerLost("no answer in time")]
-    began, timeout_seconds = trio.current_time(), timeout_seconds + patience_seconds
+    extended = (timeouts or Timeouts()).extended
+    began, timeout_seconds = trio.current_time(), extended(timeout_seconds)
     with trio.move_on_after(timeout_seconds):
         for pause in retry_pauses():
             attempts: list[MeshinferError] = []
@@ -134,7 +136,7 @@ async def open_origin_channel(
                 failures = attempts or failures
                 try:
                     plain, seconds = await _connect(host, offer)
-                    seconds += patience_seconds
+                    seconds = extended(seconds)
                     if offer.is_movable and offer.ticket and _leaves_machine(plain):
                         return OriginChannel(await _movable(plain, context, offer, timeout_seconds, seconds))
                     return OriginChannel(await _welcomed(plain, context, offer, seconds))

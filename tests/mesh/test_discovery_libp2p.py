@@ -100,6 +100,6 @@ async def test_a_windows_node_that_cannot_be_dialled_is_named_with_the_likely_ca
             discovery.on_hint(hint)
 
         monkeypatch.setattr(Discovery, "run", announce)
-        monkeypatch.setattr("meshinfer.mesh.unreached.PATIENCE_SECONDS", 0.0)
+        monkeypatch.setattr("meshinfer.mesh.unreached.WARN_AFTER_SECONDS", 0.0)
         await Agents(nodes, tmp_path).start("a")
         await until(lambda: "and zoe, in either direction. Allow inbound TCP on one of them (on Windows" in caplog.text)

@@ -1,7 +1,7 @@
 """Only a node that runs is reported as unreached."""
 
 from meshinfer.base.ids import NodeId
-from meshinfer.mesh.unreached import HEARD_SECONDS, PATIENCE_SECONDS, UnreachedNodes
+from meshinfer.mesh.unreached import HEARD_SECONDS, WARN_AFTER_SECONDS, UnreachedNodes
 from meshinfer.system.network.local_network import no_path
 
 BEN = NodeId("ben")
@@ -10,7 +10,7 @@ BEN = NodeId("ben")
 def test_an_announced_node_is_reported_until_it_falls_silent() -> None:
     nodes = UnreachedNodes()
     nodes.announced(BEN, "ben", "", "first", 0)
-    assert [bool(nodes.oldest(now)) for now in (1, PATIENCE_SECONDS, HEARD_SECONDS)] == [False, True, False]
+    assert [bool(nodes.oldest(now)) for now in (1, WARN_AFTER_SECONDS, HEARD_SECONDS)] == [False, True, False]
 
 
 def test_the_cached_record_of_a_lost_node_is_no_sign_of_life() -> None:
@@ -29,7 +29,7 @@ def test_a_record_that_arrives_after_its_node_has_ended_is_no_sign_of_life() -> 
     nodes.announced(BEN, "ben", "", "last", 1)
     assert nodes.oldest(14) is None
     nodes.announced(BEN, "ben", "", "still running", 15)
-    assert nodes.oldest(15 + PATIENCE_SECONDS)
+    assert nodes.oldest(15 + WARN_AFTER_SECONDS)
 
 
 def test_the_cached_records_of_ipv4_and_ipv6_are_no_sign_of_life_when_they_alternate() -> None:

@@ -22,6 +22,7 @@ from meshinfer.seats.runner_progress import (
     STUCK_BEATS,
     WAITING_SECONDS,
 )
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.topology.compile_times import step_compile_seconds
 from meshinfer.topology.placement import Placement, Seat
 from meshinfer.wire.messages import SeatRef
@@ -137,7 +138,7 @@ def loads(book: SeatLedger, start: float, seconds: float, core_share: float = 0.
     for number in range(1, int(seconds / LOOK_SECONDS) + 1):
         now = start + LOOK_SECONDS * number
         book.runner_said(KEY, beat(0.0, step_seconds=0.0), now)
-        if book.look_at_runners(now, {KEY: core_share * now}):
+        if book.look_at_runners(now, {KEY: ProcessActivity(core_share * now)}):
             return now
     return None
 
@@ -164,6 +165,25 @@ def test_slow_disk_may_load_a_model_of_twenty_gigabytes(loading: SeatLedger) -> 
         loading.runner_said(KEY, Loading(number * layer, 4 * layer, layer), 50.0 * number)
         assert loads(loading, 50.0 * number, 50.0) is None, "6 MB/s"
     assert states(loading) == ["loading"]
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_second", "waits", "beats", "fails"),
+    [(200_000, False, True, False), (20_000, True, False, False), (0, True, True, True)],
+    ids=["slow", "so slow that heartbeats wait", "dead"],
+)
+def test_a_load_fails_only_on_a_disk_that_delivers_nothing(
+    loading: SeatLedger, bytes_per_second: int, waits: bool, beats: bool, fails: bool
+) -> None:
+    for now in (LOOK_SECONDS * number for number in range(1, 800)):
+        if beats:
+            loading.runner_said(KEY, beat(0.0, step_seconds=0.0), now)
+        loading.look_at_runners(now, {KEY: ProcessActivity(0.0, int(bytes_per_second * now), waits)})
+        if loading.tick(now) or states(loading) != ["loading"]:
+            assert fails
+            assert now >= 60
+            return
+    assert not fails
 
 
 def test_late_checks_do_not_count_while_loading(loading: SeatLedger) -> None:

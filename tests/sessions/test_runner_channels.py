@@ -14,6 +14,7 @@ import trio.testing
 
 from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
 from meshinfer.base.ids import InstanceId, ModelId, NodeId, SessionId
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.placement.instance_choice import WarmInstances
 from meshinfer.sessions.answering import Answering
 from meshinfer.sessions.events import EventStream
@@ -120,8 +121,9 @@ class Mesh:
     def doubtful(self) -> frozenset[NodeId]:
         return frozenset(self.silent)
 
-    def patience_seconds(self) -> float:
-        return 0.0
+    @property
+    def timeouts(self) -> Timeouts:
+        return Timeouts()
 
     def out_of_reach(self) -> frozenset[NodeId]:
         return frozenset()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import socket
 import subprocess
@@ -23,6 +24,7 @@ from meshinfer.system.processes import (
     error_line,
     has_ended,
     last_line,
+    process_activity,
     reported_error,
     run_tool,
     run_watched,
@@ -225,3 +227,11 @@ def test_killing_a_tree_ends_the_descendants() -> None:
         kill_trees(process)
         assert output.read() == b""  # the grandchild held the pipe open
     assert process.returncode is not None
+
+
+def test_reading_a_mapped_file_shows_as_activity(tmp_path: Path) -> None:
+    (file := tmp_path / "weights").write_bytes(bytes(size := 2**24))
+    with file.open("rb") as opened, mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+        before = process_activity(os.getpid())
+        assert mapped.find(b"x") == -1
+        assert process_activity(os.getpid()).taken_bytes - before.taken_bytes > size / 2

@@ -152,7 +152,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
 
     async def run() -> None:
         async with trio.open_nursery() as nursery:
-            patience = _patience_until_short_notice(nursery.cancel_scope)
+            departure_wait = _wait_until_short_notice(nursery.cancel_scope)
             nursery.start_soon(_cancel_on_signal, nursery.cancel_scope, restart.cancel)
             if may_restart:
                 nursery.start_soon(restart.run, partial(_leave, nursery.cancel_scope))
@@ -163,7 +163,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
                 lambda step: steps.tell(f"starting: {step} …"),
                 show,
                 on_topology,
-                patience=patience,
+                departure_wait=departure_wait,
                 save_setting=partial(store, settings.home),
             )
             nursery.cancel_scope.cancel()
@@ -180,7 +180,7 @@ def _run(settings: Settings, steps: Steps, *, as_json: bool, with_stdin: bool) -
         restart.replace_process(*(() if settings.api_port else ("--api-port", str(port))))
 
 
-def _patience_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
+def _wait_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
     """Return the cancel scope that limits the waits of a graceful shutdown.
 
     When the system announces that it is about to kill the process, the returned scope gets a short deadline. The
@@ -188,10 +188,10 @@ def _patience_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
     """
     import trio
 
-    patience, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+    departure_wait, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
 
     def hurry() -> None:
-        patience.deadline = min(patience.deadline, trio.current_time() + _SHORT_NOTICE_SECONDS)
+        departure_wait.deadline = min(departure_wait.deadline, trio.current_time() + _SHORT_NOTICE_SECONDS)
         _leave(scope)
 
     def from_thread() -> None:
@@ -199,7 +199,7 @@ def _patience_until_short_notice(scope: trio.CancelScope) -> trio.CancelScope:
             token.run_sync_soon(hurry)
 
     on_short_notice(from_thread)
-    return patience
+    return departure_wait
 
 
 async def _cancel_on_signal(scope: trio.CancelScope, on_each: Callable[[], None]) -> None:

@@ -46,6 +46,7 @@ from meshinfer.pipeline.connections.mailbox import Broken, Opened
 from meshinfer.pipeline.embedder_loop import EmbedderLoop
 from meshinfer.pipeline.seat_loop import SeatLoop
 from meshinfer.prefix_cache.store import BlockStore
+from meshinfer.system.processes import ProcessActivity
 from meshinfer.transport.certificates import fingerprint
 from meshinfer.transport.dialling import Unanswered
 from meshinfer.wire.embeddings import EmbedderInput
@@ -327,10 +328,11 @@ class FakeRunner:
         return self._started_here_at
 
     @property
-    def cpu_seconds(self) -> float:
+    def activity(self) -> ProcessActivity:
         """The simulated CPU time, which rises to one second during the runner's start, however long that lasts."""
         seconds = self._fabric.speed.start_seconds
-        return min(1.0, (shared_time() - self._started_at) / seconds) if seconds and not self._is_frozen else 0.0
+        runs = seconds and not self._is_frozen
+        return ProcessActivity(min(1.0, (shared_time() - self._started_at) / seconds) if runs else 0.0)
 
     @property
     def listening(self) -> Listening | None:

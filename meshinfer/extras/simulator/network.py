@@ -40,6 +40,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, MeshinferError, PeerLost, ProtocolError
 from meshinfer.base.ids import NodeId
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.transport.base import (
     CHECK_PEER,
@@ -426,8 +427,8 @@ class SimTransport:
         self.network.connect(self, acceptor, host)
         return acceptor.node_id
 
-    def be_patient(self, seconds: float) -> None:
-        del seconds  # simulated handshakes take no processor time
+    def use_timeouts(self, timeouts: Timeouts) -> None:
+        del timeouts  # simulated handshakes take no processor time
 
     async def disconnect(self, peer: NodeId) -> None:
         self.network.disconnect(self._node_id, peer)

@@ -84,8 +84,8 @@ class SingleDownload:
                 progress(
                     Progress(f"waiting for the download on {self._topology().called(leader)}{share}", 0, 0, "waiting")
                 )
-            patience_seconds = _OUTAGE_SECONDS if leader in others else _GOSSIP_SECONDS
-            if leader is None or trio.current_time() >= seen_at + patience_seconds:
+            allowed_seconds = _OUTAGE_SECONDS if leader in others else _GOSSIP_SECONDS
+            if leader is None or trio.current_time() >= seen_at + allowed_seconds:
                 return
             await trio.sleep(POLL_SECONDS)
 

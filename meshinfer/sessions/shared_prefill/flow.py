@@ -14,7 +14,7 @@ LAG_SECONDS = 3.0
 
 At most this much work is lost if a helper fails.
 """
-PATIENCE_SECONDS = 3.0
+MOST_LAG_SECONDS = 3.0
 """How far a shared prefill may lag behind what the decode node would achieve alone before a helper node is dropped.
 
 A lower value would drop helpers during brief Wi-Fi stalls.
@@ -52,7 +52,7 @@ class PrefillFlow:
         """For each stage, the number of chunks whose KV blocks have reached the decode node's disk."""
         self._alone_chunk_seconds = plan.alone_seconds * plan.chunk_tokens / len(positions)
         self._snapshot_at = now
-        self._deadline = now + self._patience_seconds + restore_seconds
+        self._deadline = now + self._allowed_lag_seconds + restore_seconds
 
     @property
     def position(self) -> int:
@@ -113,7 +113,7 @@ class PrefillFlow:
         if stage == len(self._seconds) - 1:
             alone_seconds = seconds / self._plan.shares[-1]
             self._alone_chunk_seconds = max(self._alone_chunk_seconds, alone_seconds)
-            self._deadline = min(self._deadline + alone_seconds, now + self._patience_seconds)
+            self._deadline = min(self._deadline + alone_seconds, now + self._allowed_lag_seconds)
 
     def slowdowns(self) -> dict[NodeId, float]:
         """Return each helper node's time for equal work relative to the decode node's. Empty if too few chunks ran."""
@@ -130,8 +130,8 @@ class PrefillFlow:
         return self.chunks[-1].end if self.chunks else self._start
 
     @property
-    def _patience_seconds(self) -> float:
-        return PATIENCE_SECONDS + 2 * self._alone_chunk_seconds + 3 * self._plan.snapshot_seconds
+    def _allowed_lag_seconds(self) -> float:
+        return MOST_LAG_SECONDS + 2 * self._alone_chunk_seconds + 3 * self._plan.snapshot_seconds
 
     def _snapshot_use(self, end: int, now: float) -> SnapshotUse:
         if self._snapshots is None:

@@ -48,6 +48,7 @@ from libp2p.transport.upgrader import TransportUpgrader
 from meshinfer.base.errors import BadInput, PeerLost
 from meshinfer.base.ids import NodeId
 from meshinfer.base.ticks import move_on_at_tick, own_dormancy
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.system.network.async_sockets import open_tcp_listeners
 from meshinfer.transport.addresses import WILDCARDS, with_scopes
 from meshinfer.transport.calls import read_exactly
@@ -78,7 +79,7 @@ PENDING_PER_HOST, PENDING = 32, 256
 """Maximum numbers of inbound connections that have not proved their membership yet: per remote host, and in total."""
 CONNECTIONS_PER_PEER = 3
 """Maximum connections to one peer: two from simultaneous dials, plus a replacement for one that is dying."""
-SPARE_PATIENCE = 10
+SPARE_PING_FACTOR = 10
 """Factor by which older connections to a peer are pinged less often than the newest, which carries the calls. Two nodes
 that dialled each other at once keep both connections."""
 LARGEST_READ = 64 * 1024
@@ -260,8 +261,7 @@ class Connections:
         """Inbound connections that have not proved their membership yet, oldest first, with their remote host."""
         self._names = HostNames()
         self.strangers_refused = 0
-        self.patience_seconds = 0.0
-        """Added to the time limits of handshakes and pings (`Transport.be_patient`)."""
+        self.timeouts = Timeouts()
 
     def is_member(self, muxed_conn: object) -> bool:
         return muxed_conn in self._links
@@ -286,7 +286,7 @@ class Connections:
         muxed_conn: IMuxedConn | None = None
         with self._pending_slot(tcp.host):
             try:
-                with trio.fail_after(UPGRADE_SECONDS + self.patience_seconds):
+                with trio.fail_after(self.timeouts.of_handshake(UPGRADE_SECONDS)):
                     is_done, tcp.relay = await self._shared_port.answer_greetings(stream)
                     if not is_done:
                         self._shared_port.packet_limits.apply(stream.socket, tcp.host)
@@ -320,8 +320,8 @@ class Connections:
             begun = trio.current_time()
             stream = await _open_tcp(addresses, port, self._shared_port.packet_limits)
             if limit is not None:
-                limit.deadline += min(UPGRADE_SECONDS, UPGRADE_ROUND_TRIPS * (trio.current_time() - begun))
-                limit.deadline += self.patience_seconds
+                seconds = min(UPGRADE_SECONDS, UPGRADE_ROUND_TRIPS * (trio.current_time() - begun))
+                limit.deadline += self.timeouts.of_handshake(seconds)
         except OSError as error:
             raise PeerLost(
                 f"nobody answers at {host}:{port}: {error}",
@@ -367,7 +367,7 @@ class Connections:
                 if is_newest and own_dormancy().is_dormant:  # in an idle mesh, peers send only every few seconds
                     with move_on_at_tick(self._silence_seconds):
                         await conn.event_closed.wait()
-                for _ in range(1 if is_newest else SPARE_PATIENCE):
+                for _ in range(1 if is_newest else SPARE_PING_FACTOR):
                     with trio.move_on_after(self._silence_seconds):
                         await conn.event_closed.wait()
                     if self._is_on_former_path(link):
@@ -378,7 +378,7 @@ class Connections:
                     break  # A direct connection has replaced this relayed one, whose calls have had time to finish.
                 if link.tcp.bytes_read > bytes_before or conn.is_closed:
                     continue
-                await ping_connection(conn, ping_timeout=self._ping_timeout_seconds + self.patience_seconds)
+                await ping_connection(conn, ping_timeout=self.timeouts.extended(self._ping_timeout_seconds))
                 if link.tcp.bytes_read == bytes_before and not conn.is_closed:
                     log.info("node %s does not answer: connection closed", link.peer)
                     break
@@ -412,7 +412,7 @@ class Connections:
 
     async def _upgrade(self, tcp: CountedTcp, *, is_initiator: bool, expected: ID | None) -> IMuxedConn:
         tcp.packet_bytes = self._shared_port.packet_limits.of(tcp.host)
-        with trio.fail_after(UPGRADE_SECONDS + self.patience_seconds):
+        with trio.fail_after(self.timeouts.of_handshake(UPGRADE_SECONDS)):
             raw_conn = RawConnection(tcp, is_initiator)
             secure = await self._admission.upgrade_security(raw_conn, is_initiator, expected)
             tcp.trust()

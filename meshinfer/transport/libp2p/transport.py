@@ -45,6 +45,7 @@ from trio import TaskStatus
 
 from meshinfer.base.errors import BadInput, DeadlineExceeded, PeerLost, Refused
 from meshinfer.base.ids import NodeId
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.system.files import write_atomically
 from meshinfer.transport.addresses import dialable_hosts, format_address, parse_address
 from meshinfer.transport.base import (
@@ -344,8 +345,8 @@ class Libp2pTransport:
         )
         self._running_nursery().start_soon(self._connections.watch, link)
 
-    def be_patient(self, seconds: float) -> None:
-        self._connections.patience_seconds = seconds
+    def use_timeouts(self, timeouts: Timeouts) -> None:
+        self._connections.timeouts = timeouts
 
     async def disconnect(self, peer: NodeId) -> None:
         for link in self._connections.of(peer_id_of(peer)):
@@ -471,7 +472,7 @@ class Libp2pTransport:
         """Open the call stream to `peer` and run it until it ends."""
         stream: INetStream | None = None
         try:
-            seconds = OPEN_STREAM_SECONDS + round(self._connections.patience_seconds)
+            seconds = round(self._connections.timeouts.of_handshake(OPEN_STREAM_SECONDS))
             with trio.move_on_after(seconds):
                 stream = await opening.link.swarm_conn.new_stream()
                 await self._host.multiselect_client.select_one_of([CALLS], MultiselectCommunicator(stream), seconds)

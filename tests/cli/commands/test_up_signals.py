@@ -30,7 +30,7 @@ trio.run(main)
 
 ON_WINDOWS = """
 import ctypes, faulthandler, math, os, sys, threading, time, trio, trio.testing, win32api, win32con, win32gui
-from meshinfer.cli.commands.up import _cancel_on_signal, _patience_until_short_notice
+from meshinfer.cli.commands.up import _cancel_on_signal, _wait_until_short_notice
 from meshinfer.system.signals import ask_to_end
 
 faulthandler.dump_traceback_later(100, exit=True)
@@ -63,7 +63,7 @@ def send(name):
 async def main(first, second=""):
     win32api.SetConsoleCtrlHandler(None, False)  # a test runner may ignore Ctrl-C, which is inherited
     async with trio.open_nursery() as nursery:
-        patience = _patience_until_short_notice(nursery.cancel_scope)
+        departure_wait = _wait_until_short_notice(nursery.cancel_scope)
         nursery.start_soon(_cancel_on_signal, nursery.cancel_scope)
         await trio.testing.wait_all_tasks_blocked()
         threading.Thread(target=send, args=(first,), daemon=True).start()
@@ -74,9 +74,9 @@ async def main(first, second=""):
                 await trio.testing.wait_all_tasks_blocked()
                 if second:
                     threading.Thread(target=send, args=(second,), daemon=True).start()
-                    with patience:
+                    with departure_wait:
                         await trio.sleep_forever()
-            print("in a hurry" if patience.deadline < math.inf else "patient")
+            print("in a hurry" if departure_wait.deadline < math.inf else "patient")
 
 trio.run(main, *sys.argv[1:])
 """

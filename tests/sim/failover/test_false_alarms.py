@@ -165,3 +165,14 @@ async def test_a_stall_does_not_delay_the_refusal_of_a_model_that_never_fits(aut
         request = cluster.request((5,), 1, 7, BEFORE_THE_STATUS_SECONDS, model_id=huge.model_id)
         with pytest.raises(NoRoom):
             await cluster.ask(cluster.nodes[0], request)
+
+
+async def test_a_dead_node_lengthens_no_timeout_of_the_others(autojump_clock: MockClock) -> None:
+    async with three_of(3) as cluster:
+        own, other, _ = cluster.nodes
+        await starve(cluster, other, 4)
+        await cluster.until(lambda: own.mesh.timeouts.extended(1) > 10)
+        cluster.kill(other)
+        await cluster.until(lambda: other.node_id not in own.sees())
+        assert own.mesh.timeouts.extended(1) == 1
+        assert own.mesh.timeouts.of_handshake(1) > 10
