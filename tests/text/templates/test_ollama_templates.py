@@ -16,7 +16,7 @@ from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.models.modelfile import RECIPE_FILE, RENDERERS
 from meshinfer.text.gguf.templates import chat_templates
 from meshinfer.text.go_template.chat import GoChatTemplate
-from meshinfer.text.interface import KEEPS_REASONING
+from meshinfer.text.interface import BY_TEMPLATE, KEEPS_REASONING
 from meshinfer.text.templates.chat_template import ChatTemplate
 from meshinfer.text.templates.family_templates import FAMILY_TEMPLATES, template_caveat
 from meshinfer.text.templates.ollama_templates import template_texts
@@ -204,3 +204,14 @@ def test_the_modelfiles_template_comes_first(
     (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": jinja}), encoding="utf-8")
     (tmp_path / RECIPE_FILE).write_text(json.dumps(recipe), encoding="utf-8")
     assert template_texts(tmp_path) == chosen
+
+
+@pytest.mark.parametrize(("end", "shown"), [("", "<think>One,"), ("<|eot|>", "<think>One,</think><|eot|>")])
+def test_reasoning_is_continued_unless_the_template_closes_the_message(end: str, shown: str) -> None:
+    reasoning = "{{ if .Thinking }}<think>{{ .Thinking }}</think>{{ end }}"
+    turn = (
+        f'{{{{ if eq .Role "user" }}}}{{{{ .Content }}}}:{{{{ else }}}}{reasoning}{{{{ .Content }}}}{end}{{{{ end }}}}'
+    )
+    model = real_text_model(GoChatTemplate(f"{{{{ range .Messages }}}}{turn}{{{{ end }}}}", now))  # type: ignore[arg-type]
+    ids = model.render_chat([QUESTION, {"role": "assistant", "thinking": "One,"}], continue_last=BY_TEMPLATE)
+    assert model.prompt_text(ids) == f"Hi:{shown}"
