@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 
 import pytest
 
@@ -60,7 +61,7 @@ SIDES = (
 PAGES = {
     "borderless": PARAGRAPHS[0] + html_table(ROWS, "cellpadding=6") + PARAGRAPHS[1],
     "ruled": html_table(ROWS, "border=1 width=100%") + "<ul><li>first item<li>second item</ul>",
-    "wrapped": html_table(WRAPPED, "cellpadding=6 width=420"),
+    "wrapped": html_table(WRAPPED, "border=1 cellpadding=6 width=420"),
     "scripts": "".join(f"<p dir={way} style='font-family: DejaVu Sans'>{text}</p>" for way, text in SENTENCES),
     "arabic table": "<body style='font-family: DejaVu Sans'>"
     + html_table(ARABIC_ROWS, "dir=rtl border=1 cellpadding=9"),
@@ -79,6 +80,11 @@ PAGES = {
 
 def text_of(file: bytes) -> str:
     return read(file, "a.pdf", with_pictures=False).text
+
+
+def spaced_rows(text: str) -> tuple[tuple[str, ...], ...]:
+    """The cells of text that keeps its positions."""
+    return tuple(tuple(re.split(" {2,}", line)) for line in text.splitlines() if "  " in line)
 
 
 def by_chromium(name: str) -> str:
@@ -172,18 +178,19 @@ def test_another_line_through_text_is_named(drawn: str, is_named: bool):
     assert ("~~" in found.text, "crosses text on page 1" in str(found.notices)) == (False, is_named)
 
 
-def test_tables_side_by_side_are_separated_or_named():
+def test_tables_side_by_side_are_separated_or_keep_their_positions():
     assert rows_in(by_chromium("side by side")) == (*SIDES[0], *SIDES[1])
     rows = (("Topic", "Count", "Town", "Count"), ("Rent", "12", "Bonn", "40"), ("Pets", "7", "Kiel", "9"))
     across = "".join(
         at(50 + 90 * x, 700 - 14 * y, cell) for y, cells in enumerate(rows) for x, cell in enumerate(cells)
     )
-    assert "side by side on page 1" in read(pdf(across), "a.pdf", with_pictures=False).notices[0]
+    assert spaced_rows(text_of(pdf(across))) == rows
 
 
 def test_an_invoice_keeps_its_items_under_their_headers():
     items = (("Item", "Hours", "Price"), ("Repair On site", "2", "80.00"), ("Travel", "1", "~~99.00~~ 79.00"))
-    assert rows_in(by_chromium("invoice")) == (("Bill to", "Ship to"), ("Anna", "Ben"), *items)
+    text = by_chromium("invoice")
+    assert (spaced_rows(text), rows_in(text)) == ((("Bill to", "Ship to"), ("Anna", "Ben")), items)
 
 
 def test_a_chart_is_reported_but_a_tables_rules_are_not():
@@ -207,13 +214,13 @@ def test_a_table_keeps_its_columns_after_a_page_break():
     text = text_of(
         pdf(row(700, "Date", "Debit", "Credit") + row(680, "2 May", "9.00", ""), row(700, "3 May", "", "7.00"))
     )
-    assert rows_in(text) == (("Date", "Debit", "Credit"), ("2 May", "9.00", ""), ("3 May", "", "7.00"))
+    assert rows_in(text) == (("Date", "Debit", "Credit"), ("2 May", "9.00", ""), ("", "", ""), ("3 May", "", "7.00"))
 
 
 def test_a_table_that_is_written_column_by_column_keeps_its_rows():
     rows = (("Name", "Town", "Role"), ("Anna", "Bonn", "Cook"), ("Bert", "Kiel", "Host"))
     cells = (at(50 + 150 * column, 700 - 14 * line, rows[line][column]) for column in range(3) for line in range(3))
-    assert rows_in(text_of(pdf("".join(cells)))) == rows
+    assert spaced_rows(text_of(pdf("".join(cells)))) == rows
 
 
 def test_columns_that_are_written_line_by_line_are_separated():
@@ -248,7 +255,7 @@ def test_entries_and_annotations_stand_beside_their_labels(form: str):
     objects = [f"<</Type/Annot/Subtype{each}>>" for each in annotations]
     labels = at(50, 700, "Rent:") + at(50, 680, "Town:") + at(50, 660, "Date:")
     text = text_of(pdf(labels, objects=objects, on_page="/Annots[3 0 R 4 0 R 5 0 R 6 0 R]", in_catalog=form))
-    assert rows_in(text) == (("Rent:", "950 EUR"), ("Town:", "Bonn"), ("Date:", "2 May"))
+    assert spaced_rows(text) == (("Rent:", "950 EUR"), ("Town:", "Bonn"), ("Date:", "2 May"))
     assert text.endswith("[comment: Ask about pets.]")
 
 

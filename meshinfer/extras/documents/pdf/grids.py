@@ -1,33 +1,28 @@
 """Reads a table whose cells are drawn. Pure.
 
 The rules of a frame cut it into bands and columns. Where a rule is missing, neighbours are one merged cell, unless
-their text stands apart. A band is one row, unless it has several lines of values.
+their text stands apart. A band is one row, or several plain ones. If it may be either, the table is left to `layout.py`.
 """
 
 from __future__ import annotations
 
 from bisect import bisect
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, combinations, groupby, pairwise, product
 
-from meshinfer.extras.documents.pdf.doubts import NUMBER, is_value, looks_misread, with_header_joined
+from meshinfer.extras.documents.marks import merged
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch, TableFrame
-from meshinfer.extras.documents.pdf.tables import PageTable, TableText
-from meshinfer.extras.documents.pdf.words import (
-    CELL_GAP_EMS,
-    Row,
-    Word,
-    cells_of,
-    gap_ems,
-    has_overlap,
-    rows_of,
-)
+from meshinfer.extras.documents.pdf.spaced import is_caption
+from meshinfer.extras.documents.pdf.tables import NUMBER, Line, TableText, are_rows, is_numeric, is_value
+from meshinfer.extras.documents.pdf.words import CELL_GAP_EMS, Row, Word, cells_of, gap_ems, has_overlap, rows_of
 
 _MOST_PLACES = 20_000
 """A frame with more bands times columns is graph paper. Each takes about 5 µs."""
 _HEADER_BANDS = 4
+_NAME_WORDS = 8
+"""A longer text above a column of words is no name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +36,17 @@ class _Cell:
         return [*chain(*self.lines)]
 
 
-def grids_in(
-    frame: TableFrame, words: Sequence[Word], text: Callable[[Row], str], earlier: Sequence[float]
-) -> Iterator[TableText]:
-    """The tables that the rules of `frame` make of its `words`. Titles and notes in the frame are left out.
+_Band = dict[int, _Cell]
+"""The cells between two level rules, by their columns."""
 
-    `earlier` are the `borders` of the table before. If it goes on here, its columns stay, also those that are now empty.
+
+def grids_in(
+    frame: TableFrame, words: Sequence[Word], text: Callable[[Row], str], earlier: TableText | None
+) -> Iterator[TableText | list[Word]]:
+    """The tables that the rules of `frame` make of its `words`, or only the words of a doubtful one.
+
+    Titles and notes in the frame are left out. `earlier` is the last table of the previous page. If it goes on here, its
+    columns stay, also those that are now empty.
     """
     if len(frame.xs) < 3 or len(frame.ys) < 2 or len(frame.xs) * len(frame.ys) > _MOST_PLACES:
         return
@@ -61,7 +61,7 @@ def grids_in(
     for cell in cells:
         for band in cell.bands:
             by_band[band].append(cell)
-    divided |= {band for band in bands if len(by_band[band]) > 1}
+    divided |= {band for band in bands if len(by_band[band]) > 1 and not is_caption(by_band[band][0].lines[0])}
     # One line across the table heads a section of it. A paragraph or an empty band stands between two tables.
     for is_table, run in groupby(bands, lambda at: at in divided or [len(c.lines) for c in by_band[at]] in ([1], [2])):
         inner = [band for band in run if band in divided and by_band[band]]
@@ -136,21 +136,23 @@ def _columns_under(words: Row, frame: TableFrame) -> range:
 
 class _Grid:
     def __init__(
-        self, frame: TableFrame, cells: Sequence[_Cell], text: Callable[[Row], str], earlier: Sequence[float]
+        self, frame: TableFrame, cells: Sequence[_Cell], text: Callable[[Row], str], earlier: TableText | None
     ) -> None:
         self._frame, self._cells, self._text = frame, cells, text
         self._columns, self._bands = _needed([c.columns for c in cells]), _needed([c.bands for c in cells])
-        self._borders = [x - frame.xs[0] for x in frame.xs[:-1]]
-        kept = [bisect(self._borders, x + 1) - 1 for x in earlier]
+        self._borders = [x - frame.xs[0] for x in frame.xs]
+        self._earlier_header = earlier.rows[0] if earlier else ()
+        lefts = [left for left, _ in earlier.columns] if earlier else []
+        kept = [bisect(self._borders, x + 1) - 1 for x in lefts]
         self._goes_on = set(self._columns) <= set(kept) and all(
-            abs(self._borders[at] - x) < 1 for at, x in zip(kept, earlier, strict=True)
+            abs(self._borders[at] - x) < 1 for at, x in zip(kept, lefts, strict=True)
         )
         if self._goes_on:
             self._columns = kept
 
-    def table(self) -> TableText | None:
-        """None if the rules do not show the columns, or belong to a chart or a form."""
-        bands: dict[int, dict[int, _Cell]] = {band: {} for band in self._bands}
+    def table(self) -> TableText | list[Word] | None:
+        """Only the words if the cells are doubtful. None if the rules show no columns, or belong to a chart or a form."""
+        bands: dict[int, _Band] = {band: {} for band in self._bands}
         for cell in self._cells:
             for band, column in product(cell.bands, cell.columns):
                 if band in bands and column in self._columns:
@@ -167,45 +169,48 @@ class _Grid:
             or sum(len(cell.lines) for cell in with_gaps) > len(rows) / 2
         ):
             return None
-        depth = self._header_depth(rows)
-        has_lists = any(_even_lines(row) > 2 for row in rows[depth:])
-        found, is_doubtful = [self._header(rows[:depth])] if depth else [], bool(with_gaps)
-        for band, row in [*bands.items()][depth:]:
-            if inner := self._rows_within(row, is_alone=len(rows) <= 3, is_list=has_lists and _even_lines(row) > 1):
-                table = inner.read()
-                is_doubtful |= table.is_doubtful or looks_misread(with_header_joined([*found[:1], *table.rows]))
-                # One value beside several lines may belong to all of them.
-                is_doubtful |= len(rows) > 3 and any(map(self._is_one_number, [*row.values()][1:]))
-                labels = [
-                    self._body_text(row[at], band, at) if at in row and self._is_tall(row[at]) else ""
-                    for at in self._columns
-                ]
-                found += ([a or b for a, b in zip(labels, each, strict=True)] for each in table.rows)
-            else:
-                found.append([self._body_text(row.get(column), band, column) for column in self._columns])
-                is_doubtful |= self._may_be_rows(row) or self._may_share_label(row)
+        if len(rows) == 1 and not self._goes_on and max(len(cell.lines) for cell in self._cells) < 3:
+            return None
         words = [word for cell in self._cells for word in cell.words]
-        is_doubtful |= any(map(self._overflows, self._cells))
         # Word leaves the names of bookmarks in cells, too small to see.
-        is_doubtful |= any(word.size < 0.2 * cell.lines[-1][-1].size for cell in self._cells for word in cell.words)
-        # A first band with lists of numbers is no header.
-        lists = [cell for cell in rows[0].values() if sum(is_value(self._text(line)) for line in cell.lines) > 2]
-        is_doubtful |= depth > 0 and len(lists) > 1
+        has_hidden = any(word.size < 0.2 * cell.lines[-1][-1].size for cell in self._cells for word in cell.words)
+        if with_gaps or has_hidden or any(map(self._overflows, self._cells)) or not (found := self._rows(bands)):
+            return words
+        return TableText(found, words, [(self._borders[at], self._borders[at + 1]) for at in self._columns])
+
+    def _rows(self, bands: Mapping[int, _Band]) -> list[list[str]] | None:
+        """The header and the rows. None if they are doubtful."""
+        rows = [*bands.values()]
+        depth = self._header_depth(rows)
+        body: list[list[str]] = []
+        for band, row in [*bands.items()][depth:]:
+            texts = [self._body_text(row.get(column), band, column) for column in self._columns]
+            if not self._may_be_several(row):
+                body.append(texts)
+            elif lines := self._plain_lines(row):
+                body += ([self._text(cell) if cell else "" for cell in line] for line in lines)
+            else:
+                return None
+        if not depth:
+            return [[""] * len(self._columns), *body] if len(body) > 1 or self._goes_on else None
+        header = self._header(rows[:depth])
         # Repeated names belong to groups that are named outside the frame.
-        names = [name for name, _ in groupby(found[0]) if name[:1].isalpha()]
-        is_doubtful |= len(names) >= 2 * len(set(names)) > 0
-        borders = [self._borders[at] for at in self._columns]
-        return (
-            TableText(with_header_joined(found), words, is_doubtful, borders)
-            if len(found) > 1 or self._goes_on
-            else None
-        )
+        names = [name for name, _ in groupby(header) if name[:1].isalpha()]
+        has_lists = any(sum(is_value(self._text(line)) for line in cell.lines) > 1 for cell in rows[0].values())
+        if len(names) >= 2 * len(set(names)) > 0 or has_lists or not (body or self._goes_on):
+            return None
+        if len(body) > 1 and _may_be_rest(body[0], body[1:]):  # below a header that each page repeats
+            return None
+        if depth == 1 and not _names_numbers(header, body):
+            if _may_be_rest(header, body):
+                return None
+            is_row = (len(header) == 2 and all(header)) or any(len(name.split()) > _NAME_WORDS for name in header)
+            if header != self._earlier_header and (self._goes_on or is_row):
+                return [[""] * len(header), header, *body]
+        return [header, *body]
 
     def _is_tall(self, cell: _Cell) -> bool:
         return sum(band in cell.bands for band in self._bands) > 1
-
-    def _is_one_number(self, cell: _Cell) -> bool:
-        return len(cell.lines) == 1 and bool(NUMBER.fullmatch(self._whole(cell)))
 
     def _spanned(self, cell: _Cell) -> list[int]:
         return [column for column in self._columns if column in cell.columns]
@@ -213,10 +218,8 @@ class _Grid:
     def _whole(self, cell: _Cell) -> str:
         return " ".join(map(self._text, cell.lines))
 
-    def _header_depth(self, rows: Sequence[dict[int, _Cell]]) -> int:
+    def _header_depth(self, rows: Sequence[_Band]) -> int:
         """The number of bands in the header. A name above several columns has their own names below it."""
-        if self._rows_within(rows[0], is_alone=len(rows) == 1):
-            return 0
         depth = 1
         while depth < min(_HEADER_BANDS, len(rows) - 1):
             above, below = rows[depth - 1], rows[depth]
@@ -225,73 +228,61 @@ class _Grid:
                 for a, b in pairwise(self._columns)
                 if (cell := above.get(a))
             )
-            first = self._columns[0]
-            has_label = first in below and below[first] is not above.get(first)
-            has_values = any(NUMBER.fullmatch(self._whole(cell)) for cell in below.values())
+            left = self._columns[0]
+            has_label = left in below and below[left] is not above.get(left)
+            has_numbers = any(NUMBER.fullmatch(self._whole(cell)) for cell in below.values())
             is_shared = any(cell is below.get(column) for column, cell in above.items())
-            if not (is_divided or is_shared) or (has_label and has_values and first in above):
+            if not (is_divided or (is_shared and not has_numbers)) or (has_label and has_numbers and left in above):
                 break
             depth += 1
-        return depth
+        first, *others = names = self._header(rows[:1])
+        is_row = first.endswith(":") or (any(map(is_value, names)) and bool(first or not all(others)))
+        return 0 if is_row and depth == 1 else depth
 
-    def _header(self, rows: Sequence[dict[int, _Cell]]) -> list[str]:
+    def _header(self, rows: Sequence[_Band]) -> list[str]:
         """Each column's name, after the names of the groups above it."""
         names = ({id(row[at]): row[at] for row in rows if at in row}.values() for at in self._columns)
         return [" ".join(map(self._whole, cells)) for cells in names]
 
     def _body_text(self, cell: _Cell | None, band: int, column: int) -> str:
-        """A merged cell's text appears in its first column. A label is repeated in each row, but an amount is not."""
+        """A merged label is repeated in each row. Other merged text stands in its first place, and is marked in the rest."""
         if not cell:
             return ""
-        spanned = self._spanned(cell)
+        spanned, whole = self._spanned(cell), self._whole(cell)
         under = [at for at in spanned if at in _columns_under(cell.lines[0], self._frame)]
-        if not NUMBER.fullmatch(whole := self._whole(cell)):
+        if spanned[0] == self._columns[0] and not (is_value(whole) and len(spanned) > 1):
             return whole * (column == spanned[0])
-        is_repeated = column != self._columns[0] and any(at in cell.bands for at in self._bands if at < band)
-        return whole * (column == (under if len(under) == 1 else spanned)[0] and not is_repeated)
+        is_below = any(at in cell.bands for at in self._bands if at < band)
+        if NUMBER.fullmatch(whole) and under in (spanned[:1], spanned[-1:]):
+            spanned = under  # a total below its column
+        is_repeated = column != spanned[0] or (is_below and bool(NUMBER.fullmatch(whole)))
+        mark = merged(whole) if len(whole.split()) < 4 else "[merged]"
+        return (mark if is_repeated else whole) * (column in spanned)
 
-    def _rows_within(self, row: dict[int, _Cell], *, is_alone: bool, is_list: bool = False) -> PageTable | None:
-        """The lines of a band, if it holds several rows.
+    def _may_be_several(self, row: _Band) -> bool:
+        """Whether a band may hold several rows."""
+        first, *others = _distinct(row)
+        lists = [cell for cell in others if sum(bool(NUMBER.fullmatch(self._text(line))) for line in cell.lines) > 1]
+        has_lists = any(len(first.lines) > 1 or not self._has_remarks(cell) for cell in lists)
+        return has_lists or self._may_be_rows(row) or self._may_share_label(row)
 
-        `is_alone`: few rules run across the table. `is_list`: each line of the band is a row.
-        """
-        cells = [cell for cell in _distinct(row) if not self._is_tall(cell)]
-        if len(cells) < 2:
-            return None
-        values = [sum(bool(NUMBER.fullmatch(self._text(line))) for line in cell.lines) for cell in cells]
-        # Several rows may share their first cell. Another one then names each of them.
-        names = {len(cell.lines) for count, cell in zip(values, cells, strict=True) if not count}
-        names |= {count for count in values[1:] if values.count(count) > 2}  # so many lists are no wrapped cells
-        if any(map(self._has_remarks, cells[1:])):
-            names.clear()
-            has_labels = any(self._text(line)[0].isupper() for line in cells[0].lines[1:])  # of negative amounts
-            if not (is_alone or has_labels) and all(
-                self._has_remarks(cell) or len(cell.lines) == 1 for cell in cells[1:]
-            ):
-                return None
-        has_values = any(
-            count > 1 and (2 * count > len(cell.lines) if len(cells[0].lines) > 1 else count in names)
-            for count, cell in zip(values[1:], cells[1:], strict=True)
-        )
-        has_values |= values[0] > 1 and {len(cell.lines) for cell in cells} == {values[0]}
-        is_header = (
-            min(cell.bands[0] for cell in row.values()) <= self._bands[0] and not is_alone and len(cells[0].lines) < 5
-        )
-        if is_header or not (has_values or is_list or (is_alone and self._may_be_rows(row))):
-            return None
+    def _plain_lines(self, row: _Band) -> list[Line]:
+        """The lines of a band, if each is plainly a row. Two may be a wrapped label with values on each line."""
+        cells = _distinct(row)
+        if any(self._is_tall(cell) or len(self._spanned(cell)) > 1 for cell in cells):
+            return []
         homes = {word: self._spanned(cell)[0] for cell in cells for word in cell.words}
-        lines = [[[word for word in line if homes[word] == at] for at in self._columns] for line in rows_of(homes)]
-        xs = self._frame.xs
-        return PageTable([(xs[at], xs[at + 1]) for at in self._columns], lines, self._text)
+        lines: list[Line] = [[[w for w in line if homes[w] == at] for at in self._columns] for line in rows_of(homes)]
+        return lines if len(lines) > 2 and are_rows(lines, (), self._text) else []
 
-    def _may_be_rows(self, row: dict[int, _Cell]) -> bool:
+    def _may_be_rows(self, row: _Band) -> bool:
         """Whether the first cell and another have several entries, and not one wrapped text."""
         first, *others = (1 if self._has_remarks(cell) else self._entries(cell) for cell in _distinct(row))
         lines = [cell.lines for cell in row.values()]
         are_even = len({*map(len, lines)}) == 1 and not any(self._text(each)[0].islower() for each in chain(*lines))
         return (first > 1 and any(count > 1 for count in others)) or (are_even and len(lines) > 1 and len(lines[0]) > 2)
 
-    def _may_share_label(self, row: dict[int, _Cell]) -> bool:
+    def _may_share_label(self, row: _Band) -> bool:
         """Whether a band may hold several rows with one label: two other cells list equally many entries, or interleave."""
         _, *cells = _distinct(row)
         cells = [cell for cell in cells if len(cell.lines) > 1 and not self._has_remarks(cell)]
@@ -326,7 +317,9 @@ class _Grid:
             is_wide = any(gap_ems(a[-1], b[0]) > 3 * CELL_GAP_EMS for a, b in pairwise(pieces))
             is_justified = len(cell.lines) > 1 and all(len(piece) == 1 for piece in pieces)
             numbers = sum(bool(NUMBER.fullmatch(text)) for text in texts)
-            if len(texts) > 1 and (numbers > 1 or (is_wide and (not is_justified or _has_corridor(cell)))):
+            if len(texts) > 1 and (
+                numbers > 1 or (is_wide and (not is_justified or len(cells_of(sorted(cell.words))) > 1))
+            ):
                 return True
         return False
 
@@ -338,22 +331,26 @@ class _Grid:
         )
 
 
-def _distinct(row: dict[int, _Cell]) -> list[_Cell]:
+def _distinct(row: _Band) -> list[_Cell]:
     """The cells of a band. A cell that spans several columns appears once."""
     return [*{id(cell): cell for cell in row.values()}.values()]
 
 
-def _even_lines(row: dict[int, _Cell]) -> int:
-    """A band's line count, if it has three or more cells of equal length that are written line by line. Otherwise 0."""
-    lines = [cell.lines for cell in row.values()]
-    if len(lines) < 3 or len({*map(len, lines)}) > 1:
-        return 0
-    orders = [[word.order for word in chain(*line)] for line in zip(*lines, strict=True)]
-    return len(orders) * all(max(above) < min(line) for above, line in pairwise(orders))
+def _names_numbers(header: Sequence[str], body: Sequence[Sequence[str]]) -> bool:
+    """Whether a row has a word above a column of numbers, as only a header has."""
+    return any(name and is_numeric(column) for name, column in zip(header, zip(*body, strict=True), strict=False))
 
 
-def _has_corridor(cell: _Cell) -> bool:
-    return len(cells_of(sorted(cell.words))) > 1
+def _may_be_rest(row: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Whether a table's first row may be the end of one that began on the previous page."""
+    if any(map(is_value, row)) or _names_numbers(row, below):
+        return False
+    columns = [*zip(row, zip(*below, strict=True), strict=False)]
+    runs_on = any(cell[:1].islower() and not any(each[:1].islower() for each in column) for cell, column in columns)
+    is_prose = any(len(cell.split()) > 3 and (cell[0].islower() or cell[-1] == ".") for cell in row)
+    has_gaps = any(not cell and all(column) for cell, column in columns[1:])
+    lacks_label = not row[0] and any(any(each[1:]) and each[0] for each in below)
+    return (runs_on and (is_prose or not all(row))) or (lacks_label and (is_prose or has_gaps or len(row) == 2))
 
 
 def _needed(spans: Sequence[range]) -> list[int]:

@@ -1,48 +1,43 @@
-"""Writes a page's words as lines of text and as Markdown tables. Pure."""
+"""Writes a page's words as prose, as Markdown tables, and as text that keeps its positions. Pure."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain, pairwise
+from itertools import pairwise
 from operator import attrgetter
 
-from meshinfer.extras.documents.pdf.captions import Captions
-from meshinfer.extras.documents.pdf.charts import charts
 from meshinfer.extras.documents.pdf.columns import regions_of
-from meshinfer.extras.documents.pdf.doubts import has_values
 from meshinfer.extras.documents.pdf.framed import framed_tables
 from meshinfer.extras.documents.pdf.frames import Rules, Stretch, stretches_of
+from meshinfer.extras.documents.pdf.layout import laid_out
 from meshinfer.extras.documents.pdf.right_to_left import is_right_to_left, logical
 from meshinfer.extras.documents.pdf.ruled import ruled_tables
-from meshinfer.extras.documents.pdf.spaced import (
-    PARAGRAPH_EMS,
-    WORD_GAP_EMS,
-    SpacedRows,
-    lower_quartile,
-    with_signs_moved,
-)
-from meshinfer.extras.documents.pdf.statements import statements
-from meshinfer.extras.documents.pdf.tables import Span, TableText
+from meshinfer.extras.documents.pdf.spaced import WORD_GAP_EMS, SpacedRows
+from meshinfer.extras.documents.pdf.tables import TableText, has_values, is_ruled
 from meshinfer.extras.documents.pdf.words import (
     CJK,
     Row,
+    Span,
     Word,
     cells_of,
     gap_ems,
+    lower_quartile,
     pitch_ems,
     right_edge,
     rows_of,
 )
 
+_PARAGRAPH_EMS = 1.7
+"""Rows that are further apart get an empty line between them, unless the whole text is spaced so widely."""
 _MOST_INDENT = 24
 """Text that starts more characters to the right is centred, and is not indented."""
 _BESIDE_EMS = 2.5
 """Text beside a framed table is written first, up to a row that is further from the one above."""
 _CJK = re.compile(f"[{CJK}]")
 
-_Block = tuple[float, str | SpacedRows]
-"""The last baseline of a table, and its text. One between rules is read in its turn, as it may continue another."""
+_Block = tuple[float, TableText | list[Word]]
+"""The last baseline of a table, and its cells or its words. Words are read in their turn, as they may continue a table."""
 
 
 class PageWriter:
@@ -50,62 +45,47 @@ class PageWriter:
 
     def __init__(self) -> None:
         self._columns: Sequence[Span] = ()
-        self._borders: Sequence[float] = ()
+        self._earlier_columns: Sequence[Span] = ()
+        self._drawn: TableText | None = None
         self._is_mirrored = False
         self._levels: Sequence[Stretch] = ()
         self._uprights: Sequence[Stretch] = ()
-        self._captions = Captions((), ())
-        self._tables: list[TableText] = []
 
-    def write(
-        self, words: Sequence[Word], rules: Rules, shades: Rules, curves: Rules, across: Sequence[Word]
-    ) -> tuple[str, list[TableText]]:
-        """The text of a page's words that have one direction, and its tables.
+    def write(self, words: Sequence[Word], rules: Rules, shades: Rules, across: Sequence[Word]) -> tuple[str, set[int]]:
+        """The text of a page's words that have one direction, and the `order` of each word in it.
 
-        `shades` are the sides of filled boxes. `across` are rotated lines, which only drawn tables use.
+        `shades` are the sides of filled boxes. `across` are rotated lines, which are written only if they are in a table.
         """
         # Mirroring a right-to-left page gives its columns and cells their reading order.
         self._is_mirrored = is_right_to_left("".join(word.text for word in words))
         if self._is_mirrored:
-            words = [word._replace(left=-word.right, right=-word.left) for word in words]
-            rules, shades, curves = ([(-a, b, -c, d) for a, b, c, d in each] for each in (rules, shades, curves))
+            words, across = [word._replace(left=-word.right, right=-word.left) for word in words], ()
+            rules, shades = ([(-a, b, -c, d) for a, b, c, d in each] for each in (rules, shades))
         self._levels, self._uprights = stretches_of(rules)
-        words, self._tables = with_signs_moved(words, self._uprights), []
-        self._captions = Captions(words, [*rules, *curves])
+        if shades:  # stripes and a shaded header set rows off as rules do
+            self._levels = stretches_of([*rules, *shades])[0]
+        self._earlier_columns, self._columns = self._columns, ()
         blocks: dict[Word, _Block] = {}
         taken: set[Word] = set()
 
-        def take(own: Sequence[Word], content: str | SpacedRows) -> None:
-            """One wide word holds the block's place in the reading order."""
+        def take(table: TableText | list[Word]) -> None:
+            """One wide word holds the table's place in the reading order."""
+            own = table if isinstance(table, list) else table.words
             top, bottom = (edge(own, key=attrgetter("baseline")) for edge in (min, max))
-            blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, content
+            blocks[top._replace(left=min(own).left, right=right_edge(own))] = bottom.baseline, table
             taken.update(own)
 
-        for found in charts(words, rules, self._levels):
-            take(found, self._labels(found))
-        free = [word for word in words if word not in taken]
-        for found in framed_tables(free, () if self._is_mirrored else across, rules, shades, self._text, self._borders):
-            if isinstance(found, TableText) and found.is_doubtful and self._captions.is_drawing(found.words):
-                take(found.words, self._labels([*filter(set(free).__contains__, found.words)]))
-            elif isinstance(found, TableText):
-                self._tables.append(found)
-                take(found.words, "\n".join(found.markdown()))
-            else:
-                take(found, self._text_of(found, {}))
-        if shades:  # stripes and a shaded header set rows off as rules do
-            self._levels = stretches_of([*rules, *shades])[0]
-        for region in regions_of([word for word in words if word not in taken] if self._levels else ()):
-            for rows, count in statements(region, self._levels, self._text):
-                take([*chain(*rows)], self._spaced(rows, is_table=True, header_lines=count))
-        for found in ruled_tables([word for word in words if word not in taken], self._levels):
-            take(found, self._spaced(rows_of(found), is_table=True))
-        if self._tables:
-            self._borders = max(self._tables, key=lambda table: table.words[0].baseline).borders
-        words = [word for word in words if word not in taken] if taken else words
-        return self._text_of(words, blocks), self._tables
-
-    def _labels(self, words: Sequence[Word]) -> str:
-        return "\n".join("  ".join(map(self._text, cells_of(row))) for row in rows_of(words))
+        for found in framed_tables(words, across, rules, shades, self._text, self._drawn):
+            take(found)
+        drawn = {bottom: table for bottom, table in blocks.values() if isinstance(table, TableText)}
+        self._drawn = drawn[max(drawn)] if drawn else None
+        orders = {word.order for word in taken}
+        words = [word for word in words if word not in taken]
+        words += _turned_names([line for line in across if line.order not in orders], words)
+        for found in ruled_tables(words, self._levels):
+            take(found)
+        orders.update(word.order for word in words)
+        return self._text_of([word for word in words if word not in taken], blocks), orders
 
     def _text_of(self, words: Sequence[Word], blocks: Mapping[Word, _Block]) -> str:
         texts: list[str] = []
@@ -115,6 +95,11 @@ class PageWriter:
                 (word.baseline, *blocks[word]) for row in region for word in row if word in blocks
             ]:
                 above = sum(row[0].baseline <= bottom for row in rows)
+                if isinstance(content, list) and not (above and rows[above - 1][0].baseline >= top):
+                    rows[above:above] = rows_of(
+                        content
+                    )  # with nothing beside it, it shares the scale of its neighbours
+                    continue
                 while (
                     0 < above < len(rows)
                     and pitch_ems(*rows[above - 1 : above + 1]) < _BESIDE_EMS
@@ -122,45 +107,58 @@ class PageWriter:
                 ):
                     above += 1
                 texts.append(self._paragraphs(rows[:above]))
-                texts.append(content if isinstance(content, str) else self._written(content))
+                texts.append(
+                    self._paragraphs(rows_of(content)) if isinstance(content, list) else "\n".join(content.markdown())
+                )
                 rows = rows[above:]
             texts.append(self._paragraphs(rows))
         return "\n\n".join(filter(None, texts))
 
-    def _spaced(self, rows: Sequence[Row], *, is_table: bool = False, header_lines: int = 0) -> SpacedRows:
-        levels, uprights, captions = self._levels, self._uprights, self._captions
-        return SpacedRows(rows, levels, uprights, self._text, captions, is_table=is_table, header_lines=header_lines)
-
     def _paragraphs(self, rows: Sequence[Row]) -> str:
-        return self._written(self._spaced(rows)) if rows else ""
-
-    def _written(self, spaced: SpacedRows) -> str:
-        return "\n".join(self._lines(spaced)).strip("\n")
+        lines = self._lines(SpacedRows(rows, self._levels, self._uprights, self._text)) if rows else ()
+        return "\n".join(lines).strip("\n")
 
     def _lines(self, spaced: SpacedRows) -> Iterator[str]:
         rows = spaced.rows
-        paragraph_ems = max(PARAGRAPH_EMS, 1.2 * lower_quartile(spaced.pitches[1:]) * (len(rows) > 12))
+        tables = dict(spaced.plain_tables(self._earlier_columns))
+        starts, inside = {run.start: table for run, table in tables.items()}, {at for run in tables for at in run}
+        indexes = spaced.positioned([at for at in range(len(rows)) if at not in inside])
+        lines = dict(zip(indexes, laid_out([*map(spaced.pieces, indexes)], self._text), strict=True)) if indexes else {}
+        if tables or lines:
+            self._earlier_columns = ()
+        paragraph_ems = max(_PARAGRAPH_EMS, 1.2 * lower_quartile(spaced.pitches[1:]) * (len(rows) > 12))
+        # An empty line stands for a rule, unless each line has one.
+        ruled = {at for at in lines if at - 1 in lines and is_ruled(rows[at - 1], rows[at], self._levels)}
+        ruled = ruled if len(ruled) < len(lines) - 1 else set[int]()
         margin = lower_quartile([row[0].left for row in rows])
-        at, is_after_table = 0, False
-        while at < len(rows):
-            if found := spaced.table_at(at, self._columns):
-                table, self._columns, at = found
-                self._tables.append(table)
-                yield from ("", *table.markdown())
-                is_after_table = True
-                continue
-            texts = [*map(self._text, spaced.cells[at])]
-            is_row = len(texts) > 3 and texts[0][:3].isalpha() and has_values(texts)  # its table was not found
-            if is_row and not self._captions.is_drawing(rows[at]):
-                self._tables.append(TableText([texts], rows[at], is_doubtful=True))
-            if is_after_table or spaced.pitches[at] > paragraph_ems:
-                yield ""
-            indent = round((rows[at][0].left - margin) / rows[at][0].size / max(0.5, spaced.space_ems))
-            yield " " * (indent if 1 < indent <= _MOST_INDENT else 0) + "  ".join(map(self._text, spaced.cells[at]))
-            at, is_after_table = at + 1, False
+        for at, row in enumerate(rows):
+            if at in starts:
+                self._columns = starts[at].columns
+                yield from ("", *starts[at].markdown())
+            elif at not in inside:
+                if at - 1 in inside or at in ruled or spaced.pitches[at] > paragraph_ems:
+                    yield ""
+                indent = round((row[0].left - margin) / row[0].size / max(0.5, spaced.space_ems))
+                indent *= 1 < indent <= _MOST_INDENT
+                yield lines.get(at) or " " * indent + "  ".join(map(self._text, spaced.cells[at]))
 
     def _text(self, cell: Row) -> str:
         return text_of(cell, is_mirrored=self._is_mirrored)
+
+
+def _turned_names(lines: Sequence[Word], words: Sequence[Word]) -> list[Word]:
+    """The rotated lines that stand above or among rows of values, and so may name their columns."""
+    rows = [row for row in rows_of(words if lines else ()) if has_values([cell[0].text for cell in cells_of(row)])]
+    names = [
+        line
+        for line in lines
+        if any(
+            row[0].right < line.left < row[-1].right + line.size
+            and 0 < row[0].baseline - line.baseline < (3 + 0.3 * len(line.text)) * line.size
+            for row in rows
+        )
+    ]
+    return names if len(names) > 1 else []
 
 
 def text_of(cell: Row, *, is_mirrored: bool = False) -> str:

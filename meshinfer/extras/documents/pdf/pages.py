@@ -25,7 +25,6 @@ from meshinfer.extras.documents.document import (
     protected,
     too_large,
 )
-from meshinfer.extras.documents.pdf.doubts import has_repeated_header
 from meshinfer.extras.documents.pdf.glyphs import turned, words_of
 from meshinfer.extras.documents.pdf.graphics import Graphics
 from meshinfer.extras.documents.pdf.lines import PageWriter, text_of
@@ -59,8 +58,6 @@ class _Page:
     needs_image: bool = False
     has_pictures: bool = False
     has_crossed_text: bool = False
-    has_joined_tables: bool = False
-    has_doubtful_table: bool = False
 
 
 def read_pdf(file: bytes, name: str) -> Extracted:
@@ -90,12 +87,6 @@ def read_pdf(file: bytes, name: str) -> Extracted:
         ],
         "A line crosses text on {pages} of {name}. If it strikes that text out, the model does not know.": [
             label for label, page in pages.items() if page.has_crossed_text
-        ],
-        "Tables may stand side by side on {pages} of {name}, and the model gets them as one. Check their columns.": [
-            label for label, page in pages.items() if page.has_joined_tables
-        ],
-        "The rows or columns of a table on {pages} of {name} are unclear, so the model may get values in wrong places.": [
-            label for label, page in pages.items() if page.has_doubtful_table and not page.has_joined_tables
         ],
     }
     notices = [notice.format(name=name, pages=format_labels(labels)) for notice, labels in findings.items() if labels]
@@ -132,8 +123,7 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
             unreadable = letters.count("\ufffd") / max(1, len(letters))
             if unreadable > _GARBLED_SHARE:
                 return _Page("", needs_image=True)
-            text, has_doubtful_table = _written(directions, graphics, writer)
-            text = "\n\n".join(filter(None, [text, *comments]))
+            text = "\n\n".join(filter(None, [*_written(directions, graphics, writer), *comments]))
             share = graphics.image_area / max(1.0, math.prod(page.get_size()))
             has_pictures = share >= _PICTURE_SHARE
             needs_image = (
@@ -150,33 +140,24 @@ def _read_page(pdf: Any, index: int, writer: PageWriter) -> _Page | None:
                 needs_image,
                 has_pictures or (bool(graphics.shapes) and graphics.has_drawing(_centres(directions))),
                 has_crossed_text,
-                has_repeated_header(text),
-                has_doubtful_table,
             )
     except pypdfium2.PdfiumError:
         return None
 
 
-def _written(directions: Mapping[int, Sequence[Word]], graphics: Graphics, writer: PageWriter) -> tuple[str, bool]:
-    """The text of a page, and whether one of its tables may be misread."""
-    texts, is_doubtful = list[str](), False
-    lines = graphics.rules + graphics.sides, graphics.shade_sides(), [*chain(*graphics.curves)]
-    drawn = [np.array(each).reshape(-1, 2).T for each in lines]
+def _written(directions: Mapping[int, Sequence[Word]], graphics: Graphics, writer: PageWriter) -> Iterator[str]:
+    """The text of a page in each direction."""
+    drawn = [np.array(each).reshape(-1, 2).T for each in (graphics.rules + graphics.sides, graphics.shade_sides())]
     placed: set[int] = set()
-    for direction, words in directions.items():
+    for index, (direction, words) in enumerate(directions.items()):
         if not (words := [word for word in words if word.order not in placed]):
             continue
         radians = math.radians(direction)
-        rules, shades, curves = (np.stack(turned(x, y, radians), axis=1).reshape(-1, 4).tolist() for x, y in drawn)
-        across = {} if texts else _lines_across(directions, direction)
-        text, tables = writer.write(words, rules, shades, curves, [*across])
-        orders = {word.order for table in tables for word in table.words}
+        rules, shades = (np.stack(turned(x, y, radians), axis=1).reshape(-1, 4).tolist() for x, y in drawn)
+        across = {} if index else _lines_across(directions, direction)
+        text, orders = writer.write(words, rules, shades, [*across])
         placed |= {word.order for line, own in across.items() if line.order in orders for word in own}
-        others = {other: [w for w in each if w.order not in placed] for other, each in directions.items()}
-        points = [turned(x, y, radians) for x, y in _centres(others | {direction: []})] if tables else []
-        texts.append(text)
-        is_doubtful |= any(table.is_doubtful or table.is_near(points) for table in tables)
-    return "\n\n".join(texts), is_doubtful
+        yield text
 
 
 def _lines_across(directions: Mapping[int, Sequence[Word]], direction: int) -> dict[Word, Row]:

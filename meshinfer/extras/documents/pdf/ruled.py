@@ -8,13 +8,11 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, groupby, pairwise
 from math import inf
 
-from meshinfer.extras.documents.pdf.captions import is_caption
 from meshinfer.extras.documents.pdf.columns import regions_of
-from meshinfer.extras.documents.pdf.doubts import has_values, is_value
-from meshinfer.extras.documents.pdf.extents import HEADER_LINES, is_name_above
 from meshinfer.extras.documents.pdf.frames import SNAP_POINTS, Stretch
-from meshinfer.extras.documents.pdf.spaced import has_cells
-from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, pitch_ems, right_edge, rows_of
+from meshinfer.extras.documents.pdf.spaced import HEADER_LINES, has_cells, header_above, is_caption
+from meshinfer.extras.documents.pdf.tables import has_values
+from meshinfer.extras.documents.pdf.words import Row, Word, cells_of, right_edge, rows_of
 
 _MOST_STACKS = 20
 """Number of a page's lengths of rules that are examined, longest first. Each takes a pass over the page's words."""
@@ -36,26 +34,18 @@ def ruled_tables(words: Sequence[Word], levels: Sequence[Stretch]) -> Iterator[l
                 placed[bisect(ys, word.centre[1])].append(word)
         bands = [*map(rows_of, placed)]
         fits = {at: _fits(bands[at], ys[at - 1], ys[at], left, right) for at in range(1, len(ys))}
-        for is_part, run in groupby(fits, {at: fits[at] and not _is_prose(bands[at]) for at in fits}.get):
+        for is_part, run in groupby(fits, fits.get):
             if not (own := [at for at in run if is_part and _has_columns(bands[at])]):
                 continue
             parts = bands[own[0] : own[-1] + 1]
-            border = _first_border([*chain(*parts)])
-            while (at := own[-1] + 1) < len(ys) and fits[at] and bands[at] and right_edge(chain(*bands[at])) < border:
-                own, parts = [*own, at], [*parts, bands[at]]  # rows that are left blank
-            if is_value(parts[-1][0][-1].text):  # the last rule may be the page's, below its notes
-                gaps = [*map(pitch_ems, parts[-1], parts[-1][1:], strict=False)]
-                apart = [at for at, gap in enumerate(gaps, 1) if gap > _PADDING_EMS]
-                if apart and not any(map(has_cells, parts[-1][apart[0] :])):
-                    parts[-1] = parts[-1][: apart[0]]
-            if _goes_on([*chain(*bands[own[-1] + 1 :])][:1], ys[own[-1]]):
+            below = [*chain(*bands[own[-1] + 1 :])][:1]
+            if any(has_cells(row) and row[0].centre[1] - ys[own[-1]] < 1.75 * row[0].size for row in below):
                 continue
-            above = [*chain(*bands[: own[0]])][-2:]
-            if _goes_on(above[-1:], ys[own[0] - 1]):  # a header without a rule above it
-                if len(own) < 3 or not bands[own[0] - 1] or _goes_on(above[:-1], above[-1][0].baseline):
+            rows = [*chain(*parts)]
+            if above := header_above(rows, words, (left, _first_column_end(rows)), right):
+                if len(own) < 3 or any(map(_has_values, above)):
                     continue
-                has_name = len(above) > 1 and is_name_above(*map(cells_of, above))
-                parts = [above[-1 - has_name :], *parts]
+                parts = [above, *parts]
             if _has_values(parts[0][0]):  # its header is elsewhere
                 continue
             table = [*chain(*chain(*parts))]
@@ -71,13 +61,12 @@ def _has_values(row: Row) -> bool:
     return has_values([cell[0].text.strip() for cell in cells_of(row)])
 
 
-def _first_border(rows: Sequence[Row]) -> float:
-    """Where the second column begins."""
-    return min((cells[1][0].left for cells in map(cells_of, rows) if len(cells) > 1), default=-inf)
+def _first_column_end(rows: Sequence[Row]) -> float:
+    return min((right_edge(cells[0]) for cells in map(cells_of, rows) if len(cells) > 1), default=inf)
 
 
 def _fits(rows: Sequence[Row], top: float, bottom: float, left: float, right: float) -> bool:
-    """Whether the rows between two rules fill the space between them, and have no caption."""
+    """Whether the rows between two rules fill the space between them, and are neither a caption nor prose."""
     if not rows:
         return bottom - top < 2 * SNAP_POINTS
     words = sorted(chain(*rows))
@@ -85,7 +74,7 @@ def _fits(rows: Sequence[Row], top: float, bottom: float, left: float, right: fl
     return (
         all(left < word.left and word.right < right for word in words)
         and all(b - a < (1 + (top < a and b < bottom)) * _PADDING_EMS * rows[0][0].size for a, b in pairwise(heights))
-        and not any(map(is_caption, rows))
+        and not (any(map(is_caption, rows)) or _is_prose(rows))
     )
 
 
@@ -100,11 +89,3 @@ def _is_prose(rows: Sequence[Row]) -> bool:
 
 def _has_columns(rows: Sequence[Row]) -> bool:
     return any(map(has_cells, rows)) or (len(rows) > 1 and len(cells_of(sorted(chain(*rows)), 0.5)) > 1)
-
-
-def _goes_on(rows: Sequence[Row], y: float) -> bool:
-    """Whether a row with several cells stands near a table's first or last rule."""
-    return any(
-        has_cells(row) and not is_caption(row) and abs(row[0].centre[1] - y) < 0.7 * _PADDING_EMS * row[0].size
-        for row in rows
-    )

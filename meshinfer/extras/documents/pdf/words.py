@@ -11,8 +11,6 @@ CJK = "\u2e80-\u9fff\uf900-\ufaff\ufe30-\ufe4f\uff00-\uff9f"
 """The ranges of Chinese and Japanese characters, which are written without spaces."""
 UNORDERED = 2**30
 """The `order` of form entries and annotations, which are not in the content stream."""
-HALF_LINE_EMS = 0.8
-"""Rows that are nearer overlap, which happens where a table's cells are centred vertically."""
 CELL_GAP_EMS = 0.8
 """A wider gap separates cells. A narrower one does so only at a rule, or where a table's other rows have a border."""
 _ROW_EMS = 0.45
@@ -39,6 +37,8 @@ class Word(NamedTuple):
 
 Row = list[Word]
 """Words on one baseline, from left to right. A cell of a table is also one."""
+Span = tuple[float, float]
+"""A left and a right edge."""
 
 
 def rows_of(words: Iterable[Word]) -> list[Row]:
@@ -60,6 +60,10 @@ def rows_of(words: Iterable[Word]) -> list[Row]:
 
 def right_edge(words: Iterable[Word]) -> float:
     return max(map(attrgetter("right"), words))
+
+
+def span_of(cell: Row) -> Span:
+    return cell[0].left, right_edge(cell)
 
 
 def gap_ems(before: Word, after: Word) -> float:
@@ -95,3 +99,7 @@ def has_overlap(row: Row) -> bool:
         and min(len(a.text.strip(" ^_")), len(b.text.strip(" ^_"))) > 1
         for a, b in pairwise(row)
     )
+
+
+def lower_quartile(values: Sequence[float]) -> float:
+    return sorted(values)[len(values) // 4] if values else 0.0
