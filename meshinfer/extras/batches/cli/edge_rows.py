@@ -2,23 +2,28 @@
 
 A row is known to be totals if its label says so and its numbers add up. A longer label, which could be a name,
 also needs an empty cell. A last row with fewer signs is a doubt, also if notes without numbers follow it.
+
+Any row is a doubt if it is nearly empty or follows a blank row, unless that is the table's habit.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import accumulate, islice
 
 from meshinfer.base.errors import BadInput
 from meshinfer.base.units import format_list
+from meshinfer.extras.batches.cli.jsonl_table import JsonLinesTable
 from meshinfer.extras.batches.cli.tables import NumberedRow, RowTable
 from meshinfer.extras.batches.cli.template import plain_name
 
 _NUMBER = re.compile(r"\W{0,4}\d[\d\s.,']{0,30}\W{0,4}")
 """A number, perhaps with a sign, a currency's symbol or a percent sign."""
+_FIGURE = re.compile(r"\W{0,4}\d[\W\dT]*")
+"""A number, a date or a time."""
 _TOTAL = re.compile(
     r"\b(grand |sub-?)?(totals?|totale|totaal|totalt|sum|(zwischen)?summe|summa|suma|somme|gesamt(summe|ergebnis)?"
     r"|ergebnis|razem|celkem|toplam|итого|всего|合計|合计|总计|総計|합계)\b:?"
@@ -34,9 +39,9 @@ _COMPARED_ROWS = 5
 _MOST_HEADERS = 3
 """Number of rows that can go on with the header. Survey tools write two. Raising it suspects more rows of data."""
 _MOST_NOTES = 30
-"""Number of last rows that can be notes, and of rows that a doubt lists."""
-_IRREGULAR_SHARE = 0.2
-"""If more rows are nearly empty or follow a blank one, that is the table's habit, and no sign of a note."""
+"""Number of rows that a doubt lists. More rows of one shape are the table's habit."""
+_HABIT_SHARE = 0.15
+"""If one row and this share of all have a shape, that is a habit too. Raising it stops more tables with missing values."""
 _NOTE = re.compile(
     r"[*†‡§©¹²³⁴-⁹※]+|[(\[]\w[)\]](?!\S)|(?!w/)\w[)/](?!\S)|copyright\b|(foot)?notes?$|sources?$"
     r"|page \d+ of \d+$|\(\d+ rows?( affected)?\)$"
@@ -45,8 +50,6 @@ _NOTE = re.compile(
     re.IGNORECASE,
 )
 """The beginning of a footnote."""
-_PHRASE = re.compile(r"\S+\s+\S+\s+\S|\d\.?\s+[^\W\d]{3}|[\u3040-\u30ff\u4e00-\u9fff]{12}")
-"""The beginning of a text that is no mere name: three words, a numbered word, or a sentence of Chinese or Japanese."""
 
 _Amounts = dict[tuple[int, str], float]
 """The numbers of a row, or their sums, for each column and each decimal mark with which they can be read."""
@@ -56,7 +59,10 @@ def suspects_in(table: RowTable) -> tuple[list[int], dict[int, str]]:
     """The numbers of the rows that are totals, and what other rows look like, by their numbers."""
     totals, last = _totals_rows(table.rows())
     headers = [*_header_rows(table.rows(), table.columns), *_later_headers(table.rows(), table.columns)]
-    kinds = {"notes": _note_rows(table.rows()), "totals": last, "units or a second header": headers}
+    notes = (
+        [] if isinstance(table, JsonLinesTable) else _odd_rows(table, {*totals})
+    )  # a record with few keys is still one
+    kinds = {"notes or the start of another table": notes, "totals": last, "units or a second header": headers}
     return totals, {number: kind for kind, numbers in kinds.items() for number in numbers}
 
 
@@ -129,34 +135,58 @@ def _later_headers(rows: Iterator[NumberedRow], columns: Sequence[str]) -> Itera
         is_apart = False
 
 
-def _note_rows(rows: Iterator[NumberedRow]) -> list[int]:
-    """The last rows, if they are nearly empty and differ from the data above. A list may also be unfinished."""
-    tail: list[tuple[int, bool, Sequence[str]]] = []
-    longest, filled = Counter[int](), Counter[int]()
-    count = previous = irregular = 0
-    for number, cells in rows:
-        texts = [*dict.fromkeys(filter(None, map(str.strip, cells)))]  # a merged cell's text is in each of its columns
-        has_gap, previous = bool(previous) and number > previous + 1, number
-        is_short = len(texts) <= max(1, len(cells) // 3) or (len(texts) == 2 < len(cells) and _NOTE.fullmatch(texts[0]))
-        tail.append((number, has_gap, cells))
-        while len(tail) > (_MOST_NOTES if is_short else 0):
-            _, was_apart, data = tail.pop(0)
-            count, irregular = count + 1, irregular + (was_apart or bool(is_short) or bool(tail))
-            for at, cell in enumerate(data):
-                filled[at] += bool(cell.strip())
-                longest[at] = max(longest[at], len(cell))
-    is_regular = count > 1 and irregular <= _IRREGULAR_SHARE * count
-    for index, (_, has_gap, cells) in enumerate(tail):
-        if not (found := [(at, cell.strip()) for at, cell in enumerate(cells) if cell.strip()]):
-            continue
-        at, text = found[0]
-        is_marked, is_phrase = bool(_NOTE.match(text)), bool(_PHRASE.match(text))
-        is_unlike = len(cells) > 1 and is_phrase and (has_gap or len(text) > 2 * longest[at] + _UNIT_CHARACTERS)
-        if (is_marked and has_gap and (count or index) > 1) or (is_regular and (is_marked or is_unlike)):
-            return [number for number, _, _ in tail[index:]]
-        if is_regular and is_phrase and at and filled[0] == count >= _COMPARED_ROWS and len(tail) > 2:
-            return [number for number, _, _ in tail]  # remarks that are scattered below the table
-    return []
+def _odd_rows(table: RowTable, totals: Container[int]) -> list[int]:
+    """The rows whose shape differs from the table's habit."""
+    count, usual, longest, numeric = _usual_shape(table)
+    apart, marked, short, empty = list[int](), list[int](), list[int](), list[int]()
+    run: list[int] | None = None
+    previous = gaps = 0
+    for number, cells in table.rows():
+        texts = _texts(cells)
+        at, text = next(iter(texts.items()), (0, ""))
+        is_marked = bool(_NOTE.match(text))
+        is_short = len(texts) < usual and len(texts) <= max(1 + is_marked, min(2, usual // 3))
+        # In a single column, a blank row is a missing value. After subtotals, it ends a group.
+        has_gap = 0 < previous < number - 1 and (is_short or is_marked or (usual > 1 and previous not in totals))
+        previous, gaps = number, gaps + has_gap
+        if has_gap:
+            run = apart
+        elif not is_short:
+            run = None
+        elif run is None and (is_marked or len(text) > 2 * longest[at] + _UNIT_CHARACTERS):
+            run = marked
+        if run is not None:  # notes come in runs
+            run.append(number)
+        elif is_short:
+            short.append(number)
+            is_record = any(column in numeric and _FIGURE.fullmatch(cell) for column, cell in texts.items())
+            empty += [number] * (usual - len(texts) > 1 and not is_record)
+    most = min(_MOST_NOTES, 1 + _HABIT_SHARE * count)
+    found = apart * (gaps <= most) + (marked + empty) * (len(short) <= most)
+    return sorted(found)
+
+
+def _usual_shape(table: RowTable) -> tuple[int, int, Counter[int], set[int]]:
+    """The number of rows, their usual number of texts, each column's longest text beside others, and the columns of figures."""
+    widths, longest, numbers = Counter[int](), Counter[int](), Counter[int]()
+    for _, cells in table.rows():
+        widths[len(texts := _texts(cells))] += 1
+        for at, text in texts.items() if len(texts) > 1 else ():
+            longest[at] = max(longest[at], len(text))
+            numbers[at] += 1 if _FIGURE.fullmatch(text) else -1
+    # A third of the rows is enough, because a short table may have more notes than rows.
+    reached = accumulate(widths[width] for width in sorted(widths, reverse=True))
+    usual = next(
+        (w for w, rows in zip(sorted(widths, reverse=True), reached, strict=True) if 3 * rows >= widths.total()), 0
+    )
+    return widths.total(), usual, longest, {at for at, surplus in numbers.items() if surplus > 0}
+
+
+def _texts(cells: Sequence[str]) -> dict[int, str]:
+    """A row's filled cells by their columns. A merged cell counts once, although its text is in each of its columns."""
+    texts = {at: cell.strip() for at, cell in enumerate(cells) if cell.strip()}
+    is_merged = len({*texts.values()}) == 1 and len(texts) > 1 and len(cells[min(texts)]) > _UNIT_CHARACTERS // 2
+    return dict(islice(texts.items(), 1)) if is_merged else texts
 
 
 def _totals_rows(rows: Iterator[NumberedRow]) -> tuple[list[int], list[int]]:
