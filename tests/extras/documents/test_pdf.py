@@ -259,6 +259,14 @@ def test_entries_and_annotations_stand_beside_their_labels(form: str):
     assert text.endswith("[comment: Ask about pets.]")
 
 
+def test_adjacent_entries_without_a_label_are_read():
+    objects = [
+        f"<</Type/Annot/Subtype/FreeText/Contents({text})/Rect[{x} 694 {x + 20} 714]>>"
+        for x, text in ((50, "Anna"), (72, "Roth"))
+    ]
+    assert text_of(pdf("", objects=objects, on_page="/Annots[3 0 R 4 0 R]")) == "Anna Roth"
+
+
 @pytest.mark.slow
 def test_a_form_of_libreoffice_has_its_entry_and_ticks():
     form = (

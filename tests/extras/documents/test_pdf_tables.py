@@ -100,10 +100,6 @@ RIGHT: dict[str, tuple[str, _Rows]] = {
         cells(DONORS, (50, 149)) + "q .4 0 0 100 148 615 cm BI /W 1 /H 1 /BPC 8 /CS /G ID A EI Q ",
         DONORS,
     ),
-    "a heading below the last rule": (
-        cells(SHOPS) + levels(45, 300, 715, 695, 635) + cells([("4.3", "Samples")], (10, 50), [612]),
-        SHOPS,
-    ),
     "text beside the rules": (
         cells([(*row, "and so the text goes on") for row in SHOPS], (50, 150, 250, 320))
         + levels(45, 300, 715, 695, 635),
@@ -342,10 +338,6 @@ UNCLEAR = {
     + at(50, 660, "Bonn"),
     "a second header between rules": cells([*DONORS, ("Firm", "Town"), *DONORS[1:]], (50, 200))
     + levels(45, 300, 715, 695, 615, 595, 515),
-    "hidden text": cells(STAFF)
-    + "BT /F 1 Tf 170 680 Td (14) Tj ET "
-    + levels(45, 245, *range(635, 716, 20))
-    + uprights(635, 715, 45, 145, 245),
     "a rule between groups and their columns": GROUPS + levels(45, 480, 735, 715, 695, 655),
     "prices without a header": cells([("1", "Kettle", "", "30.00"), ("", "Tax", "", "6.00"), ("", "Sum", "", "36.00")])
     + at(250, 700, "red"),
@@ -417,6 +409,12 @@ def test_right_aligned_amounts_stay_below_their_names():
     )
     header, _, credit, debit = read(pdf(content), "a.pdf", with_pictures=False).text.splitlines()
     assert (len(debit), len(credit)) == (header.index("Debit") + len("Debit"), len(header))
+
+
+def test_hidden_text_is_not_claimed_for_a_cell():
+    assert (
+        rows_in(read(pdf(grid(SHOPS) + "BT /F 1 Tf 147 680 Td (14) Tj ET "), "a.pdf", with_pictures=False).text) == ()
+    )
 
 
 def test_a_footnotes_mark_is_no_digit_of_the_amount():

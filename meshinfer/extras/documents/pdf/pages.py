@@ -213,7 +213,7 @@ def _annotations(pdf: Any, page: Any, radians: float, printed: Sequence[Word]) -
             )
         if text and pdfium.FPDFAnnot_GetRect(annotation, box := pdfium.FS_RECTF()):
             corners = turned(box.left, box.bottom, radians), turned(box.right, box.top, radians)
-            (left, right), (top, bottom) = map(sorted, zip(*corners, strict=True))
+            (left, right), (top, bottom) = (sorted(map(float, each)) for each in zip(*corners, strict=True))
             baseline = _baseline_beside(printed, left, top, bottom)
             right = min(right, left + len(text) * _ENTRY_POINTS / 2)
             # Reordering is its own inverse, so `logical` also gives the visual order that a `Word` has.

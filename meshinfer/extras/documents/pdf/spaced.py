@@ -7,7 +7,6 @@ of a group of columns, or the rest of a wrapped cell.
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from statistics import median
 
@@ -52,7 +51,6 @@ class SpacedRows:
         self.pitches = [0.0, *map(pitch_ems, rows, rows[1:], strict=False)]
         self.space_ems = lower_quartile([gap for row in rows for gap in _gaps(row) if gap < 0.7] or [0.25])
         self.cells = [*map(self._cells, rows)]
-        self._starts = Counter(round(cell[0].left, 1) for row in self.cells for cell in row[1:])
 
     def plain_tables(self, earlier: Sequence[Span]) -> Iterator[tuple[range, TableText]]:
         """Each plain table, with its rows. Only the first may go on in the `earlier` columns of the previous page."""
@@ -85,8 +83,6 @@ class SpacedRows:
             least = max(0.36, 1.25 * self.space_ems, 1.5 * min(gaps) if _is_sentence(cell, gaps := _gaps(cell)) else 0)
 
             def is_loose(before: Word, after: Word) -> bool:
-                if self._starts[round(after.left, 1)] > 2 and before.size == after.size:  # a full cell touches the next
-                    return True
                 gap = gap_ems(before, after)
                 return gap > least and (gap > 0.55 or all(is_value(word.text.strip()) for word in (before, after)))
 
