@@ -140,7 +140,7 @@ class NodeAway(NoRoom):
         self.next_step: Literal["wait", "repair", "switch"] = next_step
         self.due_at, self.pause_seconds, self.lengths = due_at, pause_seconds, lengths
         verb, them = ("have", "them") if absent[1:] else ("has", "it")
-        since = f"{latest.time_of_day} ({format_wait(latest.earlier_gap_seconds + self.seconds)})"
+        since = f"{latest.time_of_day} ({format_wait(self.seconds)})"
         remedy = "start meshinfer there" if latest.has_ended else f"wake {them}, or check the network on both sides"
         if stalling := format_list(sorted(each.card.name for each in absent if each.stalls)[:8]):
             check = f"the link to {stalling} connects and then stalls, so check a VPN or filter, or use another network"
@@ -284,7 +284,7 @@ class Absences:
             away_seconds = min(gone.earlier_gap_seconds + arrived_at - gone.since, LONGEST_DELAY_SECONDS)
             earlier = away_seconds - FORGIVEN_SHARE * (now - arrived_at)
             if earlier > 0 and not gone.card.takes_nothing:
-                return Absence(card, now, gone.time_of_day, has_ended, earlier)
+                return Absence(card, now, time_of_day, has_ended, earlier)
         return Absence(card, now, time_of_day, has_ended)
 
     def returning(self, now: float) -> list[NodeId]:
