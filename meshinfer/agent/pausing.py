@@ -74,6 +74,7 @@ class Pausing:
         self._deadline = self._removal_deadline = -math.inf
         """When the pause and any removal from the mesh end, on the monotonic clock, which time changes leave alone."""
         self._is_free = self._is_announced = False
+        self._announced_until = 0
         self._changes = ChangeSignal()
         with suppress(OSError, ValueError):
             self.until, self._deadline = float(self._path.read_text("ascii")), math.inf
@@ -172,11 +173,12 @@ class Pausing:
         """Publish the paused state on this node's card, unless the node is leaving. Returns whether it is paused."""
         main = self._node.mesh.topology().by_id.get(NodeId(self._node.own_card().main_node_id))
         is_wanted = main.paused if main else self.is_paused or trio.current_time() < self._removal_deadline
+        until = main.paused_until if main else int(self.until) if self.is_paused and self.until < 2**53 else 0
         if self._node.is_leaving:
             self._is_announced = False
-        elif is_wanted != self._is_announced:
-            self._is_announced = is_wanted
-            self._node.announce(paused=is_wanted, draining=is_wanted)
+        elif is_wanted != self._is_announced or until != self._announced_until:
+            self._is_announced, self._announced_until = is_wanted, until
+            self._node.announce(paused=is_wanted, paused_until=until, draining=is_wanted)
         return self._is_announced
 
     async def _set(self, seconds: float) -> None:

@@ -577,6 +577,8 @@ class CardLiveness:
     """The node is about to leave: it serves its seats until other nodes take them over, and accepts no new ones."""
     paused: bool = False
     """Whether a user has paused the node. It hands over its layers, but stays in the mesh and serves its API."""
+    paused_until: Annotated[int, between(0, 2**53)] = 0
+    """The Unix time at which the pause ends by itself, or 0."""
     is_idle: bool = False
     """Whether the node has had no work for a while. If all nodes are idle, they gossip rarely (`node.dormancy`)."""
     is_dormant: bool = False

@@ -101,6 +101,7 @@ class CardChanges(TypedDict, total=False):
     # Written by `agent.pausing`, and `ThisNode.start_draining` when the node leaves
     draining: bool
     paused: bool
+    paused_until: int
     # Written by `node.dormancy`
     is_idle: bool
     is_dormant: bool

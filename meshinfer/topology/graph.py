@@ -199,6 +199,7 @@ def card_to_json(card: NodeCard) -> dict[str, Any]:
         "overloaded": card.pace == "overloaded",
         "leaving": card.takes_nothing and not card.paused,
         "paused": card.paused,
+        **({"paused_until": card.paused_until} if card.paused_until else {}),
         "warning": card.warning,
         "warning_topic": card.warning_topic,
         "speeds": {measured.kind: measured.speed.to_json() for measured in main.speeds},

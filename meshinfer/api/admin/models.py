@@ -112,6 +112,11 @@ class _CancelQuery(BaseModel):
     """Also delete this node's unfinished download, even if no pull runs. Layers and complete copies stay."""
 
 
+class _DeleteQuery(BaseModel):
+    dry_run: bool = False
+    """Delete nothing, but refuse as a deletion would if a batch or a waiting request needs the model."""
+
+
 class PullingApi(Endpoints):
     """Pulls and deletes models."""
 
@@ -174,10 +179,12 @@ class PullingApi(Endpoints):
     async def _list(self, request: Request) -> Response:
         """The running pulls, and those in the background that failed, and the interrupted ones."""
         del request
-        begun = await trio.to_thread.run_sync(ModelStore(self._settings.models_path).partials)
+        store = ModelStore(self._settings.models_path)
+        begun, sizes = await trio.to_thread.run_sync(lambda: (store.partials(), store.unfinished()))
         pulls = {pull.model_id: pull_json(pull) for pull in self._backend.pulls.all()}
-        interrupted = [each.model_id for each in begun if not (each.is_automatic or each.model_id in pulls)]
-        return JSONResponse({"pulls": [*pulls.values()], "interrupted": interrupted})
+        ids = [each.model_id for each in begun if not (each.is_automatic or each.model_id in pulls)]
+        stored = {model_id: sizes.get(model_id, 0) for model_id in ids}
+        return JSONResponse({"pulls": [*pulls.values()], "interrupted": ids, "interrupted_bytes": stored})
 
     @route("DELETE", "/pulls/{model:path}", answer=CancelledPull, query=_CancelQuery)
     async def _cancel(self, request: Request) -> Response:
@@ -199,12 +206,13 @@ class PullingApi(Endpoints):
             )
         return JSONResponse({"model_id": model_id, "cancelled": True})
 
-    @route("DELETE", "/models/{model:path}", answer=DeletedModel)
+    @route("DELETE", "/models/{model:path}", answer=DeletedModel, query=_DeleteQuery)
     async def _delete(self, request: Request) -> Response:
         """Delete a model from this node, and its automatic copies from all others. The response lists what remains."""
         name = request.path_params["model"]
         resolved = await model_with_id(self._backend, name) or MeantModel(parse_model_name(name))
-        return JSONResponse(await delete_named(self._backend, resolved))
+        query = validated(_DeleteQuery, dict(request.query_params))
+        return JSONResponse(await delete_named(self._backend, resolved, dry_run=query.dry_run))
 
 
 def model_name(given: Any) -> str:
@@ -349,12 +357,16 @@ def follow_pull(
     )
 
 
-async def delete_named(backend: Backend, resolved: MeantModel) -> DeletedModel:
+async def delete_named(backend: Backend, resolved: MeantModel, *, dry_run: bool = False) -> DeletedModel:
     """Delete a model's name, and its weights unless other names need them. Raises the same errors as `delete_model`."""
-    names, answer = names_in(backend), DeletedModel(model_id=resolved.pulled_as or resolved.name, deleted=True)
+    names, answer = names_in(backend), DeletedModel(model_id=resolved.pulled_as or resolved.name, deleted=not dry_run)
     records, frees_weights = names.after_removal(resolved)
     if records:
         await require_unneeded_name(backend, answer["model_id"], partial(names.is_lost_with, resolved))
+    if dry_run:
+        if frees_weights:
+            await require_unneeded(backend, resolved.model_id)
+        return answer
     if frees_weights:
         try:
             if remains := await delete_model(backend, resolved.model_id):

@@ -187,6 +187,8 @@ class NodeAnswer(TypedDict):
     links: dict[str, LinkAnswer]
     leaving: bool
     paused: NotRequired[bool]
+    paused_until: NotRequired[int]
+    """The Unix time at which a timed pause ends."""
     warning: NotRequired[str]
     warning_topic: NotRequired[str]
     main_node_id: NotRequired[str | None]
@@ -368,6 +370,8 @@ class PullsAnswer(TypedDict):
     pulls: list[PullAnswer]
     interrupted: list[str]
     """The models of which a pull that no longer runs has left files on this node."""
+    interrupted_bytes: dict[str, int]
+    """The size of those files, by model."""
 
 
 class CancelledPull(TypedDict):
@@ -382,7 +386,8 @@ class RemainingCopy(TypedDict):
 
 class DeletedModel(TypedDict):
     model_id: str
-    deleted: Literal[True]
+    deleted: bool
+    """False after a dry run."""
     remains: NotRequired[list[RemainingCopy]]
     weights_kept_for: NotRequired[list[str]]
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshinfer.agent.backend import AgentBackend
 from meshinfer.base.errors import NodeLeaving, NoRoom
@@ -101,6 +102,16 @@ async def test_a_timed_pause_ends_on_time_on_a_restarted_dormant_node(autojump_c
         assert this_node.dormancy.is_dormant
         assert this_node.own_card().paused
         await cluster.until(lambda: not this_node.own_card().paused, 2)
+
+
+async def test_other_nodes_learn_when_a_pause_ends(autojump_clock: MockClock) -> None:
+    async with three_of(2) as cluster:
+        node, other = cluster.nodes
+        for seconds in (90, math.inf):
+            await node.services.pausing.pause(seconds)
+            await trio.sleep(10)
+            card = other.mesh.topology().by_id[node.node_id]
+            assert (card.paused, card.paused_until) == (True, int(node.services.pausing.until) if seconds == 90 else 0)
 
 
 async def test_the_end_of_a_pause_does_not_stop_a_departure(autojump_clock) -> None:
