@@ -5,7 +5,7 @@ import { Batches } from "./batches.js";
 import { Chart } from "./chart.js";
 import { ago, count, listed, percent, seconds, shortModel, speed } from "./format.js";
 import { html } from "./html.js";
-import { nodeName, nodeTime, useLive } from "./live.js";
+import { nodeName, nodeTime, useLive, withCurrentPhase } from "./live.js";
 import { speedHistory, speedOf } from "./traffic.js";
 
 const SHOWN_MINUTES = 5;
@@ -23,12 +23,14 @@ const PHASES = {
 };
 
 export function Activity() {
-  const all = Object.entries(useLive().requests).sort(([, one], [, other]) => other.started - one.started);
+  const live = useLive();
+  const all = Object.entries(live.requests).map(([id, one]) => [id, withCurrentPhase(one)]).sort(([, one], [, other]) => other.started - one.started);
   const running = all.filter(([, one]) => one.state === "running");
   const ended = all.filter(([, one]) => one.state !== "running");
   const requests = all.map(([, one]) => one);
   const history = speedHistory(requests, Math.ceil(nodeTime() / BAR_SECONDS) * BAR_SECONDS, (SHOWN_MINUTES * 60) / BAR_SECONDS, BAR_SECONDS);
   const queued = running.filter(([, one]) => one.phase === "queued").length;
+  const single = running.filter(([, one]) => one.client !== "batch"); // a batch has one card for all its requests
   return html`<div class="page">
     <h1>Activity</h1>
     <p class="hint">Requests that this node received, from this page and from every program. No text is stored.</p>
@@ -39,15 +41,15 @@ export function Activity() {
     </dl>
     <${Chart} values=${history} minutes=${SHOWN_MINUTES} unit="tokens/s"
       empty=${html`No tokens in the last ${SHOWN_MINUTES} minutes. <a href="#/chat">Ask something</a>`} />
-    <${Batches} />
+    <${Batches} hasRequests=${single.length < running.length} />
     <section>
       <h2>Running</h2>
-      ${running.length === 0 && html`<p class="empty">No request is running.</p>`}
-      <ul class="cards">${running.map(([id, one]) => html`<${Running} key=${id} id=${id} request=${one} />`)}</ul>
+      ${single.length === 0 && live.updatedAt > 0 && html`<p class="empty">No ${running.length > 0 && "other "}request is running.</p>`}
+      <ul class="cards">${single.map(([id, one]) => html`<${Running} key=${id} id=${id} request=${one} />`)}</ul>
     </section>
     <section>
       <h2>Recent requests</h2>
-      ${ended.length === 0 ? html`<p class="empty">None yet.</p>` : html`<${Ended} requests=${ended} />`}
+      ${ended.length === 0 ? live.updatedAt > 0 && html`<p class="empty">None yet.</p>` : html`<${Ended} requests=${ended} />`}
     </section>
   </div>`;
 }

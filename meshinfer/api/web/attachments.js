@@ -123,7 +123,7 @@ export function Attachments({ attachments, due, isLong, onRemove, onRetry, onSho
     ${due.includes(one) ? html`<span class="file"><${Icon} name="file" /><span>${one.name}</span> <small>reading …</small></span>` : html`<${File} file=${one} images=${one.images} />`}
     <${Pages} attachment=${one} isShown=${isLong} onChoose=${onRetry} />${remove(one)}
   </li>`;
-  return html`<div class="attached">
+  return html`<div class="attached" role="group" aria-label="Attachments">
     ${settled.filter((one) => one.problem).map(refusal)}
     <${Thumbnails} images=${pictures.map((one) => one.images[0])} onRemove=${(image) => onRemove(pictures.find((one) => one.images[0] === image))} />
     <p class="hidden" aria-live="polite">${pictures.length > 0 && `${count(pictures.length, "image")} added.`}</p>

@@ -113,6 +113,7 @@ const hasMessageFields = shape(
     error: isText,
     thinking: isNumber,
     dropped: isNumber,
+    earlierTokens: isNumber,
     files: listOf(shape({ name: isText, text: isText }, { notices: listOf(isText) })),
     images: listOf(shape({ id: isId, name: isText }, { of: isText, notices: listOf(isText) })),
     unsent: listOf(isText),

@@ -15,13 +15,14 @@ const SHOWN_ENDED = 5;
 const RUNNING = { validating: "checking", in_progress: "running", finalizing: "finishing", cancelling: "cancelling" };
 const TONES = { completed: "good", failed: "bad", expired: "bad" };
 
-export function Batches() {
+/** `hasRequests`: this node is running requests of a batch, so the list must not wait for its next poll. */
+export function Batches({ hasRequests }) {
   const [batches, setBatches] = useState([]);
   const [cancellations, setCancellations] = useState(0);
   const { run, busy, failure } = useAction();
   const running = batches.filter((one) => one.status in RUNNING);
   const ended = batches.filter((one) => !(one.status in RUNNING)).slice(0, SHOWN_ENDED);
-  usePolled(`v1/batches?limit=10000&others=true&max_ended=${SHOWN_ENDED}`, (page) => setBatches(page.data), cancellations, running.length ? RUNNING_POLL_MS : undefined);
+  usePolled(`v1/batches?limit=10000&others=true&max_ended=${SHOWN_ENDED}`, (page) => setBatches(page.data), `${cancellations} ${hasRequests}`, running.length ? RUNNING_POLL_MS : undefined);
   if (batches.length === 0) return null;
 
   const cancel = (batch) => {

@@ -198,7 +198,7 @@ function Offer({ model, live }) {
     <span class=${`tag ${runs && !isCompromise(model) ? "good" : ""}`}>${runs ? `${how} ${ids.length > 1 ? "across" : "on"} ${where}` : `Needs ${lacking ? `${bytes(lacking)} ` : ""}more memory`}</span>
     <div class="row get">
       ${isOnHub && html`<button type="button" class="quiet only-wide" aria-expanded=${open} onClick=${() => setOpen(!open)}>How fast?</button>`}
-      <${Pull} model=${model.model_id} alias=${model.typed || (isNamed && model.alias)} label=${label} spread=${spread} />
+      <${Pull} model=${model.model_id} alias=${model.typed || (isNamed && model.alias)} label=${label} spread=${spread} size=${model.size_bytes} />
     </div>
     ${(open || model.offer) && model.note && html`<p class="hint">${said(model.note)}</p>`}
     ${open && html`<${Fit} model=${model} canLoad=${false} onDone=${() => setOpen(false)} />`}

@@ -289,6 +289,7 @@ function Messages({ title, messages, writing, edited, again, goOn, show, fix, su
 }
 
 function Welcome({ suggest }) {
+  const { updatedAt } = useLive();
   return html`<div class="welcome">
     <h1>What would you like to know?</h1>
     ${
@@ -298,7 +299,7 @@ function Welcome({ suggest }) {
           <ul>
             ${IDEAS.map((idea) => html`<li><button type="button" onClick=${() => suggest(idea)}>${idea}</button></li>`)}
           </ul>`
-        : html`<p>There is no model here yet.</p>
+        : updatedAt > 0 && html`<p>There is no model here yet.</p>
           <a class="button primary" href="#/models"><${Icon} name="download" />Download a model</a>`
     }
   </div>`;

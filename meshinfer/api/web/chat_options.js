@@ -37,7 +37,7 @@ export function ModelChoice({ model, onChange, disabled }) {
   return html`<label class="model-choice">
     <span class="hidden">Model</span>
     <select value=${model} disabled=${disabled || ids.length === 0} onChange=${(event) => onChange(event.target.value)}>
-      ${ids.length === 0 && html`<option value=${model}>No model yet</option>`}
+      ${ids.length === 0 && html`<option value=${model}>${live.updatedAt > 0 ? "No model yet" : "Connecting …"}</option>`}
       ${ids.map(
         (id) =>
           html`<option key=${id} value=${id}>${shortModel(id)}${capabilitiesOf(id).includes("vision") && " · images"}${about(id)}</option>`,

@@ -12,8 +12,9 @@ const estimate = (text, images = 0) => Math.ceil(sizeOf({ text }) / BYTES_PER_TO
 
 let lastCount = {}; // Without it, the figure would change when the counted attachments are sent.
 
-/** An estimate for a sent message, which uses the node's count of its documents if that is known. */
+/** An estimate for a sent message. It uses the tokens that a response has streamed, and the node's count of documents. */
 function tokensIn(message, model) {
+  if (message.role === "assistant") return Math.max((message.earlierTokens ?? 0) + (message.stats?.tokens ?? 0), estimate(message.content));
   const isCounted = lastCount.tokens && lastCount.model === model && lastCount.attached === withFiles({ ...message, content: "" });
   return isCounted ? lastCount.tokens + estimate(message.content, message.images?.length) : estimate(withFiles(message), message.images?.length);
 }

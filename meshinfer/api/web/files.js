@@ -27,8 +27,9 @@ export async function readDocument(file, name, model, takesImages, signal, pages
     const advice = fit?.sentence ?? "Add a part of it.";
     throw Object.assign(new Error(`The text of ${name} has ${Math.ceil(size / 1e6)} MB, and the page's limit is ${MOST_TEXT_BYTES / 1e6} MB. ${advice}`), { sections, shorter: fit?.pages });
   }
-  const isSvg = /\.svg$/i.test(name);
-  return { text, images, pages: chosen, sections, beginnings, notices: isSvg ? [...notices, `The model gets the source text of ${name}. To show it the picture, save that as PNG.`] : notices };
+  if (/\.svg$/i.test(name)) notices.push(`The model gets the source text of ${name}. To show it the picture, save that as PNG.`);
+  if (!text.trim() && images.length === 0) notices.push(`${name} is empty.`);
+  return { text, images, pages: chosen, sections, beginnings, notices };
 }
 
 /** The tokens of a context that a message may take. */

@@ -3,8 +3,8 @@
 
 import { call } from "./api.js";
 import { bytes, count, listed, seconds, shortModel, speed } from "./format.js";
-import { html, said, useEffect, useState } from "./html.js";
-import { Engines, Layers, Pool } from "./layers.js";
+import { html, said, useEffect, useRef, useState } from "./html.js";
+import { chosenOptions, chosenSplit, Engines, Layers, layoutOf, Pool, splitFields } from "./layers.js";
 import { nameFurtherNodes, nodeName, planningFacts, useLive } from "./live.js";
 import { ADD_NODE, Problem, useAction } from "./problem.js";
 import { Advice, Assume } from "./what_if.js";
@@ -23,29 +23,49 @@ function preview(options, assumed, signal) {
 /** Identifies a plan across previews, so that the person's choice survives a new one. */
 const shapeOf = (plan) => `${plan.nodes} ${how(plan)}`;
 
-/** Previews how a model would be placed. `canLoad`, set if the mesh has the model's files, adds a Load button. */
+/** Call `act` when `facts` change, but not at the first render. */
+function useChange(facts, act) {
+  const known = useRef(facts);
+  useEffect(() => {
+    if (known.current !== facts) act();
+    known.current = facts;
+  }, [facts]);
+}
+
+/**
+ * Previews how a model would be placed. `canLoad`, set if the mesh has the model's files, adds a Load button.
+ * For a loaded model, the form starts from its instance.
+ */
 export function Fit({ model, onDone, canLoad = true }) {
-  const [context, setContext] = useState(""); // empty means that the context grows with the conversation
-  const [engine, setEngine] = useState(""); // empty: the planner chooses
-  const [onDisk, setOnDisk] = useState(Boolean(model.from_disk));
-  const [assumed, setAssumed] = useState([]);
-  const [advice, setAdvice] = useState(null);
-  const [split, setSplit] = useState(null); // the layers of each laptop by its id, if the person chooses them
   const live = useLive();
   const { nodes } = live;
   const facts = planningFacts(live);
   const usable = Object.keys(nodes).filter((id) => !nodes[id].paused && !nodes[id].leaving);
-  useEffect(() => setSplit(null), [[...usable].sort().join()]);
+  const [loaded] = useState(() => Object.values(live.instances).find((one) => one.model_id === model.model_id && !one.placement.copy_depth));
+  const kept = loaded ? chosenOptions(loaded) : {};
+  const reserved = loaded?.placement.embedder ? undefined : loaded?.placement.context_tokens;
+  const [context, setContext] = useState(`${reserved ?? ""}`); // empty means that the context grows with the conversation
+  const [engine, setEngine] = useState(kept.engine ?? ""); // empty: the planner chooses
+  const [onDisk, setOnDisk] = useState(Boolean(model.from_disk || kept.experts_on_disk));
+  const [assumed, setAssumed] = useState([]);
+  const [advice, setAdvice] = useState(null);
+  // The layers of each laptop by its id, if the person chooses them.
+  const [split, setSplit] = useState(() => {
+    const chosen = loaded && chosenSplit(loaded);
+    const isUsable = chosen && Object.keys(chosen).every((id) => usable.includes(id));
+    return isUsable ? { ...chosen, ...Object.fromEntries(usable.map((id) => [id, chosen[id] ?? 0])) } : null;
+  });
+  useChange([...usable].sort().join(), () => setSplit(null));
   const hasLlama = Object.values(nodes).some((node) => node.engines?.includes("llama"));
   const [answer, setAnswer] = useState({});
-  const [shape, setShape] = useState(""); // empty for the best plan
+  const [shape, setShape] = useState(loaded?.chosen_by_user && !split ? null : ""); // empty for the best plan, null for the loaded one
   const [attempt, setAttempt] = useState(0);
   const { run, busy, failure } = useAction();
 
-  const options = given({ model_id: model.model_id, context: Number(context), engine, experts_on_disk: onDisk, ...(split && splitFields(split)) });
+  const options = given({ ...kept, model_id: model.model_id, context: Number(context), engine, experts_on_disk: onDisk, ...splitFields(split) });
   const wishes = JSON.stringify([options, assumed]);
   const optionsKey = wishes + facts.laptops;
-  useEffect(() => setShape(""), [wishes]);
+  useChange(wishes, () => setShape((now) => now && ""));
   useEffect(() => {
     const asking = new AbortController();
     // The advice takes longer than the plan, so it follows. If it fails, the plan is still right.
@@ -60,7 +80,7 @@ export function Fit({ model, onDone, canLoad = true }) {
 
   const plans = (answer.previews ?? []).filter((preview) => !preview.error);
   const refusals = (answer.previews ?? []).filter((preview) => preview.error);
-  const chosen = Math.max(0, plans.findIndex((one) => shapeOf(one) === shape));
+  const chosen = Math.max(0, plans.findIndex((one) => (shape === null ? layoutOf(one) === layoutOf(loaded) : shapeOf(one) === shape)));
   const setChosen = (index) => setShape(index > 0 ? shapeOf(plans[index]) : "");
   const plan = plans[chosen];
   const isCurrent = answer.optionsKey === optionsKey; // false while the plans for the previous options are still displayed
@@ -85,7 +105,7 @@ export function Fit({ model, onDone, canLoad = true }) {
       html`<label>Context to reserve
         <select value=${context} onChange=${(event) => setContext(event.target.value)}>
           <option value="">automatic</option>
-          ${CONTEXTS.map((one) => html`<option value=${one}>${count(one, "token")}</option>`)}
+          ${[...new Set([...CONTEXTS, reserved ?? CONTEXTS[0]])].sort((one, other) => one - other).map((one) => html`<option value=${one}>${count(one, "token")}</option>`)}
         </select>
       </label>`}
       ${hasLlama &&
@@ -141,11 +161,6 @@ function byMemory(layers, ids, nodes) {
   const upTo = (end) => ids.slice(0, end).reduce((sum, id) => sum + nodes[id].memory_bytes, 0);
   const cut = (end) => Math.round((layers * upTo(end)) / (upTo(ids.length) || 1));
   return Object.fromEntries(ids.map((id, index) => [id, cut(index + 1) - cut(index)]));
-}
-
-function splitFields(split) {
-  const ids = Object.keys(split).filter((id) => split[id] > 0);
-  return { nodes: ids, layers: ids.map((id) => `${id}=${split[id]}`) };
 }
 
 /** Lets a person choose each laptop's layers. The following laptops make up for a change, so that the sum stays. */

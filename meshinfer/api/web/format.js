@@ -25,6 +25,11 @@ export function ago(time, now = Date.now() / 1000) {
   return passed < 2 ? "just now" : `${passed < 100 ? `${Math.round(passed)} s` : seconds(passed)} ago`;
 }
 
+/** Unix time → "Tue 14:30". */
+export function dayAndTime(time) {
+  return new Date(time * 1000).toLocaleString([], { weekday: "short", hour: "numeric", minute: "2-digit" });
+}
+
 export function percent(share) {
   return `${Math.round(share * 100)} %`;
 }

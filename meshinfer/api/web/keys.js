@@ -62,9 +62,7 @@ export function Keys() {
           <${Usage} usage=${key} />
           <div class="row actions">
             ${key.expires !== null && html`<button type="button" disabled=${busy} aria-label=${`Renew the key ${key.name}`} onClick=${() => renew(key.name, {})}>Renew</button>`}
-            <select aria-label=${`Expiry of the key ${key.name}`} value="" disabled=${busy} onChange=${(event) => renew(key.name, expiryOf(event.target.value))}>
-              <option value="" disabled>Change the expiry …</option><${Lifetimes} /><option value="0">expires now</option>
-            </select>
+            <${ExpiryChoice} name=${key.name} busy=${busy} onSave=${(choice) => renew(key.name, expiryOf(choice))} />
             <button type="button" class="quiet" disabled=${busy} aria-label=${`Remove the key ${key.name}`} onClick=${() => remove(key.name)}><${Icon} name="trash" />Remove</button>
           </div>
         </li>`,
@@ -92,12 +90,26 @@ export function OwnUsage() {
   return usage && html`<section><h2>Your usage</h2><${Expiry} ...${usage} /><${Usage} usage=${usage} /></section>`;
 }
 
+/** A list fires `change` at each arrow key, so only the button saves the choice. */
+function ExpiryChoice({ name, busy, onSave }) {
+  const [choice, setChoice] = useState("");
+  const save = () => {
+    if (choice === "0" && !confirm(`Let the key ${name} expire now? Its programs and browsers can send no further requests.`)) return;
+    onSave(choice);
+    setChoice("");
+  };
+  return html`<select aria-label=${`Expiry of the key ${name}`} value=${choice} onChange=${(event) => setChoice(event.target.value)}>
+      <option value="">Change the expiry …</option><${Lifetimes} /><option value="0">expires now</option>
+    </select>
+    ${choice && html`<button type="button" disabled=${busy} aria-label=${`Save the expiry of the key ${name}`} onClick=${save}>Save</button>`}`;
+}
+
 function Lifetimes() {
   return html`<option value="never">never expires</option>${LIFETIMES.map(([words, seconds]) => html`<option value=${seconds}>expires in ${words}</option>`)}`;
 }
 
 function Expiry({ expires, is_expired: isExpired }) {
-  return expires !== null && html`<span class=${isExpired ? "tag bad" : "tag"}>${isExpired ? "expired" : `expires ${dateOf(expires)}`}</span>`;
+  return html`<span class=${isExpired ? "tag bad" : "tag"}>${isExpired ? "expired" : expires === null ? "no expiry" : `expires ${dateOf(expires)}`}</span>`;
 }
 
 /** Requests and tokens on all laptops, in total, by model and by month. */

@@ -57,6 +57,35 @@ export function joinedSeats(seats) {
   return joined;
 }
 
+/** The layers of each node by its id, in pipeline order, if a person has split the instance. Otherwise null. */
+export function chosenSplit({ chosen_by_user: isChosen, seats, placement }) {
+  const joined = joinedSeats(seats);
+  const split = Object.fromEntries(joined.map((seat) => [seat.node_id, seat.end - seat.start]));
+  const isPipeline = Object.values(split).reduce((sum, layers) => sum + layers, 0) === placement.layer_count;
+  return isChosen && isPipeline && !placement.embedder ? split : null;
+}
+
+/** The options of a load that ask for a split. */
+export function splitFields(split) {
+  const ids = Object.keys(split ?? {}).filter((id) => split[id] > 0);
+  return split && { nodes: ids, layers: ids.map((id) => `${id}=${split[id]}`) };
+}
+
+/** The options of a load, besides the context and the split, that keep what a person chose for an instance. */
+export function chosenOptions({ placement, reduced }) {
+  const options = {
+    engine: placement.forced_engine,
+    experts_on_disk: placement.allows_disk_experts,
+    draft: !placement.auto_draft && placement.draft,
+    kv_cache: !reduced && placement.kv_cache,
+    concurrency: !placement.max_concurrency && !placement.embedder && placement.concurrency,
+  };
+  return Object.fromEntries(Object.entries(options).filter(([, value]) => value));
+}
+
+/** Identifies which node runs which layers. */
+export const layoutOf = ({ seats }) => seats.map((seat) => `${seat.node_id} ${seat.start} ${seat.end}`).join();
+
 /** A bar that shows each node's layers. Each of `seats` is `{node_id, start, end}`, with a half-open range. */
 export function Layers({ seats }) {
   useLive(); // re-render when node names or colours change

@@ -2,7 +2,7 @@
 
 import { call, events, onSignedOut, send } from "./api.js";
 import { entryState, findEntry, onEntryChange, renewTicket, watchEntry } from "./failover.js";
-import { nodeNames, useEffect, useState } from "./html.js";
+import { nodeNames, pauseEnds, useEffect, useState } from "./html.js";
 import { preload } from "./lazy.js";
 
 const SILENCE_MS = 12_000; // Reconnect after this much silence. The node sends an event at least every 5 s.
@@ -125,6 +125,12 @@ async function askFound(signal) {
   const mayChat = (names) => !names?.length || names.includes("completion");
   const found = data?.filter(({ meshinfer }) => meshinfer.program && mayChat(meshinfer.capabilities));
   if (found) publish({ found: Object.fromEntries(found.map(({ root, meshinfer }) => [root, { model_id: root, program: meshinfer.program }])) });
+}
+
+/** A request as it is shown. One that waits its turn reports no new phase once its model has loaded. */
+export function withCurrentPhase(request) {
+  const isLoaded = request.phase === "loading" && request.phase_done >= 1 && state.models[request.model_id]?.instance_state === "ready";
+  return isLoaded ? { ...request, phase: "queued", phase_done: 0 } : request;
 }
 
 /** A node's free memory. Layers that wait for a lost laptop reserve nothing, but they are still in its memory. */
@@ -292,6 +298,7 @@ function publish(changes) {
   state = { ...state, ...changes };
   for (const id of changes.nodes ? inOrder(changes.nodes) : []) {
     nodeNames.add(changes.nodes[id].name);
+    pauseEnds.set(changes.nodes[id].name, changes.nodes[id].paused_until);
     seen.set(id, { name: changes.nodes[id].name, position: seen.get(id)?.position ?? seen.size });
   }
   for (const { name } of Object.values(changes.interruptions ?? {}).flatMap((one) => one.nodes)) nodeNames.add(name);

@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { bytes, count, listed, percent, shortModel, timeLeft } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
-import { Engines, Interruption, Layers, Pool, useInstanceState } from "./layers.js";
+import { chosenOptions, chosenSplit, Engines, Interruption, Layers, layoutOf, Pool, splitFields, useInstanceState } from "./layers.js";
 import { nodeName, planningFacts, useLive } from "./live.js";
 import { Problem, useAction } from "./problem.js";
 
@@ -15,13 +15,6 @@ export function Loaded() {
     <ul class="cards">${instances.map((one) => html`<${Instance} key=${one.instance_id} instance=${one} />`)}</ul>
   </section>`;
 }
-
-const layout = ({ seats }) => seats.map((seat) => `${seat.node_id} ${seat.start} ${seat.end}`).join();
-
-const engineFields = ({ placement }) => ({
-  ...(placement.forced_engine && { engine: placement.forced_engine }),
-  ...(placement.allows_disk_experts && { experts_on_disk: true }),
-});
 
 function otherChoice(best) {
   const nodes = listed([...new Set(best.nodes)].map(nodeName));
@@ -35,12 +28,12 @@ function Why({ instance }) {
   const { run, failure } = useAction();
   const ask = async () => {
     const { context_tokens: context, concurrency } = instance.placement;
-    const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency, ...engineFields(instance) });
+    const query = new URLSearchParams({ model_id: instance.model_id, context, concurrency, ...chosenOptions(instance) });
     const [best] = (await call("GET", `instance/previews?${query}`)).previews;
     if (instance.placement.embedder && !best.error) return setReason("it runs whole on one node, and on further nodes while there is much to index");
-    setReason(best.error ?? (layout(best) === layout(instance) ? best.reason : otherChoice(best)));
+    setReason(best.error ?? (layoutOf(best) === layoutOf(instance) ? best.reason : otherChoice(best)));
   };
-  useEffect(() => void (isOpen && run(ask)), [isOpen, layout(instance), planningFacts(useLive()).laptops]);
+  useEffect(() => void (isOpen && run(ask)), [isOpen, layoutOf(instance), planningFacts(useLive()).laptops]);
   return html`<details onToggle=${(event) => setOpen(event.currentTarget.open)}>
     <summary>Why there?</summary>
     ${failure ? html`<${Problem} ...${failure} />` : html`<p class="hint">${reason ? said(reason) : "Asking the planner …"}</p>`}
@@ -60,12 +53,12 @@ function Instance({ instance }) {
     unloading.run(async () => {
       const { needed_by: batches = [], warning } = await call("DELETE", `instance/${instance.instance_id}`);
       // This card disappears with the instance, so it cannot show the notice.
-      if (batches.length) alert(`The batch ${listed(batches.map((batch) => batch.name))} needs this model, and will load it again. To end that, run ${listed(batches.map((batch) => batch.command))}`);
+      if (batches.length) alert(`The batch ${listed(batches.map((batch) => batch.name))} needs this model, and will load it again. To end that, cancel it in the Activity panel.`);
       if (warning) alert(warning.replaceAll("`", ""));
     });
   };
   const model = instance.model_id;
-  const reload = { label: "Load it again", act: () => loading.run(() => call("POST", "instance", { model_id: model, replace: true, ...engineFields(instance) })) };
+  const reload = { label: "Load it again", act: () => loading.run(() => call("POST", "instance", { model_id: model, replace: true, ...chosenOptions(instance), ...splitFields(chosenSplit(instance)) })) };
   return html`<li class="card instance">
     <div class="row">
       <h3 class="grow">${shortModel(instance.model_id)}</h3>

@@ -1,7 +1,7 @@
 // The Mesh panel: a diagram and tables of the nodes and links, and a log of recent changes.
 
 import { Cache } from "./cache.js";
-import { ago, bandwidth, bytes, count, percent, seconds } from "./format.js";
+import { ago, bandwidth, bytes, count, dayAndTime, percent, seconds } from "./format.js";
 import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { freeBytes, inOrder, nodeColour, nodeName, nodeTime, useLive } from "./live.js";
@@ -117,7 +117,8 @@ function Away() {
       ${leaving.map(([id]) => html`<li class="card" key=${id}><h3>${nodeName(id)} <span class="tag busy">is leaving</span></h3><p>Others take over its layers.</p></li>`)}
       ${away.map(([id, member]) => {
         const [tone, words] = AWAY[member.state] ?? ["", member.state];
-        const toResume = id === nodeId ? "You can resume it below." : `\`meshinfer resume\` on ${nodeName(id)} ends the pause.`;
+        const until = nodes[id]?.paused_until ? `It resumes by itself on ${dayAndTime(nodes[id].paused_until)}. ` : "";
+        const toResume = `${until}You can resume it ${id === nodeId ? "below" : "in its own Mesh panel"}.`;
         return html`<li class="card" key=${id}>
           <h3>${nodeName(id)} <span class=${`tag ${tone}`}>${words}</span></h3>
           <p>${said(member.state === "paused" ? toResume : member.cause)} <small>(began ${ago(member.since, nodeTime())})</small></p>

@@ -7,7 +7,7 @@ import { count, listed, percent, seconds, shortModel, speed, timeLeft } from "./
 import { html, said, useEffect, useState } from "./html.js";
 import { Icon } from "./icons.js";
 import { load } from "./lazy.js";
-import { nodeName, useLive, weightsOf } from "./live.js";
+import { nodeName, useLive, weightsOf, withCurrentPhase } from "./live.js";
 import { Problem, retries } from "./problem.js";
 import { causeOf, Route } from "./route.js";
 import { Thumbnails } from "./thumbnails.js";
@@ -36,8 +36,14 @@ export function Message({ message, writing, isReplaced, again, goOn, edit, show,
       </div>
     </article>`;
   }
-  const failure = message.error && !writing && { ...message.fields, message: message.error, code: message.code };
+  // The advice to ask another node is for programs. The page has moved by itself if it could.
+  const text = (message.code === "node_leaving" && message.fields?.summary) || message.error;
+  const failure = message.error && !writing && { ...message.fields, message: text, code: message.code };
   const isCut = message.stopped || message.unfinished || message.error || message.stats?.finish === "length";
+  const mayGoOn = goOn && isCut && message.content;
+  // Trying again would discard the text so far.
+  const goesOnAsFix = mayGoOn && failure && retries(failure, fix);
+  const remedy = goesOnAsFix ? { label: "Continue", act: goOn } : fix;
   return html`<article class=${classes} aria-label=${`Response from ${shortModel(message.model)}`}>
     ${message.dropped > 0 && html`<p class="event">This chat has outgrown the model's context, so it did not see the ${message.dropped > 1 ? `${message.dropped} oldest messages` : "oldest message"}. Documents and images stay.</p>`}
     ${message.lostImages?.length > 0 && html`<p class="event">This browser no longer has ${listed(message.lostImages)}, so the model did not get it.</p>`}
@@ -51,14 +57,14 @@ export function Message({ message, writing, isReplaced, again, goOn, edit, show,
     )}
     ${message.unfinished && !writing && html`<p class="event">This response is incomplete, because the page was closed or reloaded.</p>`}
     ${message.stopped && html`<p class="event"><${Icon} name="stop" />Stopped.</p>`}
-    ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${again ? fix : false} retry=${again} />`}
+    ${failure && html`<${Problem} error=${failure} model=${message.model} fix=${again ? remedy : false} retry=${again} />`}
     <${Route} message=${message} />
     <footer>
       <${Versions} message=${message} show=${show} />
       <${Figures} message=${message} />
       ${!writing && message.content && html`<${Copy} text=${message.content} />`}
-      ${goOn && isCut && message.content && html`<button class="quiet" type="button" onClick=${goOn}><${Icon} name="next" />Continue</button>`}
-      ${again && !(failure && retries(failure, fix)) && html`<button class="quiet" type="button" onClick=${again}><${Icon} name="retry" />Try again</button>`}
+      ${mayGoOn && !goesOnAsFix && html`<button class="quiet" type="button" onClick=${goOn}><${Icon} name="next" />Continue</button>`}
+      ${again && !(failure && retries(failure, remedy)) && html`<button class="quiet" type="button" onClick=${again}><${Icon} name="retry" />Try again</button>`}
     </footer>
   </article>`;
 }
@@ -113,6 +119,7 @@ function Waiting({ message }) {
   // Find the request in the live state, because its stream reports no phase for the first seconds
   // (docs/reference/http-api.md).
   const own = Object.values(requests)
+    .map(withCurrentPhase)
     .filter((one) => one.state === "running" && one.client === "browser" && one.model_id === weightsOf(message.model))
     .sort((one, other) => other.started - one.started)[0];
   const phase = message.phase || (own?.waits_for && `Waiting for ${own.waits_for}`) || PHASES[own?.phase] || "Waiting for the first token";
@@ -139,13 +146,13 @@ function placesOf(instance) {
   return listed([...new Set(instance.seats.map((seat) => nodeName(seat.node_id)))]);
 }
 
-function Figures({ message: { stats, model } }) {
+function Figures({ message: { stats, model, earlierTokens = 0 } }) {
   if (!stats) return null;
   const parts = [
     shortModel(model),
     stats.speed && speed(stats.speed),
     stats.first !== null && `first token after ${seconds(stats.first)}`,
-    count(stats.tokens, "token"),
+    count(earlierTokens + stats.tokens, "token"),
     stats.finish === "length" && "ended at the length limit",
   ];
   return html`<span class="figures">${parts.filter(Boolean).map((part) => html`<span>${part}</span>`)}</span>`;

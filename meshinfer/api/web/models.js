@@ -1,8 +1,8 @@
 // The Models panel: loaded models, models stored on the mesh, and models available for download.
 
-import { call } from "./api.js";
 import { Catalogue } from "./catalogue.js";
 import { chatWith } from "./chat.js";
+import { useDeletion } from "./deletion.js";
 import { Fit } from "./fit.js";
 import { bytes, listed, shortModel } from "./format.js";
 import { html, useState } from "./html.js";
@@ -10,7 +10,7 @@ import { Icon } from "./icons.js";
 import { can, capabilitiesOf, listedModels, nodeName, useLive } from "./live.js";
 import { Loaded } from "./loaded.js";
 import { OwnModels } from "./own_models.js";
-import { Problem, useAction } from "./problem.js";
+import { Problem } from "./problem.js";
 import { Pull, useInterruptedPulls } from "./pulls.js";
 
 const TAGS = { vision: "takes images", embedding: "embeddings", rerank: "reranker" };
@@ -48,7 +48,7 @@ function Remains({ model_id, remains = [], weights_kept_for: others, dismiss }) 
 function Held({ model, onDeleted }) {
   const { nodeId, instances, own_models: own } = useLive();
   const [open, setOpen] = useState(false);
-  const { run, busy, failure } = useAction();
+  const { remove: removeAfter, busy, failure } = useDeletion(model.model_id);
   const isLoaded = model.instance_state !== "";
   const holders = [...new Set([...model.node_ids, ...Object.keys(model.part_bytes)])];
   const isHere = holders.includes(nodeId);
@@ -72,9 +72,7 @@ function Held({ model, onDeleted }) {
         : !isHere
           ? `${name} is only on ${places}. Delete the copies that were fetched automatically?${unloads} A copy that was pulled there stays.`
           : `Delete ${name} from this node, and its automatic copies from other nodes?${unloads} ${last}`;
-    if (!confirm(question)) return;
-    const path = model.model_id.split("/").map(encodeURIComponent).join("/");
-    run(async () => onDeleted(await call("DELETE", `models/${path}`)));
+    removeAfter(question, onDeleted);
   };
   return html`<li class="card model">
     <div class="row">

@@ -2,6 +2,7 @@
 
 import { call } from "./api.js";
 import { chatWith } from "./chat.js";
+import { useDeletion } from "./deletion.js";
 import { keepForm, readForm } from "./drafts.js";
 import { shortModel } from "./format.js";
 import { html, useLayoutEffect, useState } from "./html.js";
@@ -31,6 +32,7 @@ function Own({ name, weights, onDeleted }) {
   const { own_models: own, models } = useLive();
   const [edited, setEdited] = useState(() => readForm(formOf(name))?.start ?? null);
   const { run, busy, failure } = useAction();
+  const deletion = useDeletion(name);
   const path = name.split("/").map(encodeURIComponent).join("/");
   const edit = (model) => () =>
     run(async () => {
@@ -41,9 +43,8 @@ function Own({ name, weights, onDeleted }) {
   const remove = () => {
     const { deletes_weights: deletesWeights, is_private: isPrivate } = own[name];
     const unloads = deletesWeights && models[weights]?.instance_state ? " The model is unloaded on all nodes." : "";
-    if (!confirm(`Delete ${name}${deletesWeights ? " and its weights" : ""}${isPrivate ? "" : " on all nodes"}? Its system prompt and parameters are lost.${unloads}`)) return;
-    keepForm(formOf(name));
-    run(() => call("DELETE", `models/${path}`).then(onDeleted));
+    const question = `Delete ${name}${deletesWeights ? " and its weights" : ""}${isPrivate ? "" : " on all nodes"}? Its system prompt and parameters are lost.${unloads}`;
+    deletion.remove(question, (answer) => (keepForm(formOf(name)), onDeleted(answer)));
   };
   return html`<li class="card own-model">
     <h3>${name} ${own[name].is_private && html`<span class="tag">private</span>`}</h3>
@@ -52,9 +53,9 @@ function Own({ name, weights, onDeleted }) {
       ${models[weights] && can(weights, "completion") && html`<a class="button" href=${chatWith(name)}><${Icon} name="chat" />Chat</a>`}
       <button type="button" disabled=${busy || edited} onClick=${edit(name)}>Edit …</button>
       <button type="button" disabled=${busy || edited} onClick=${edit("")}>Duplicate …</button>
-      <button type="button" class="quiet" disabled=${busy} aria-label=${`Delete ${name}`} onClick=${remove}><${Icon} name="trash" />Delete</button>
+      <button type="button" class="quiet" disabled=${busy || deletion.busy} aria-label=${`Delete ${name}`} onClick=${remove}><${Icon} name="trash" />Delete</button>
     </div>
-    <${Problem} ...${failure} model=${name} />
+    <${Problem} ...${deletion.failure ?? failure} model=${name} />
     ${edited && html`<${Form} draft=${formOf(name)} start=${edited} onDone=${() => setEdited(null)} />`}
   </li>`;
 }

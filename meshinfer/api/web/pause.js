@@ -1,7 +1,7 @@
 // Pauses this laptop: its layers move to other laptops, and its owner can still send requests to the mesh.
 
 import { call } from "./api.js";
-import { listed, shortModel } from "./format.js";
+import { dayAndTime, listed, shortModel } from "./format.js";
 import { html, useState } from "./html.js";
 import { nodeName, useLive } from "./live.js";
 import { usePolled } from "./polling.js";
@@ -25,7 +25,7 @@ export function Pause() {
       setAnswer(await call("PUT", "pause", seconds ? { seconds: Number(seconds) } : {}));
     });
   const resume = () => run(async () => setAnswer(await call("DELETE", "pause")));
-  const until = answer.until ? ` until ${new Date(answer.until * 1000).toLocaleString([], { weekday: "short", hour: "numeric", minute: "2-digit" })}` : "";
+  const until = answer.until ? ` until ${dayAndTime(answer.until)}` : "";
   return html`<section class="pause">
     <h2>Pause ${nodeName(nodeId)}</h2>
     ${

@@ -41,6 +41,7 @@ const REASONS = {
   documents: [(model) => `This message and the chat's documents are too long for ${model}.`, NEW_CHAT],
   disk: [(model, node) => `The disk${node ? ` of ${node}` : ""} is too full for ${model}.`, { label: "Choose models to delete", href: "#/models" }],
   pinned: [null, { label: "Choose a model to unload", href: "#/models" }],
+  needed_by_batch: [null, { label: "Show the batches", href: "#/activity" }],
   node_away: [],
   node_paused: [],
   needs_token: [],

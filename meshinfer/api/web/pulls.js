@@ -10,7 +10,8 @@ import { Problem, useAction } from "./problem.js";
 const path = (model) => `pulls/${model.split("/").map(encodeURIComponent).join("/")}`;
 
 /**
- * The downloads that were paused or interrupted, by model. An entry is null while its download resumes.
+ * The downloads that were paused or interrupted, by model, with their `done_bytes` and, if this page saw them run,
+ * `total_bytes`. An entry is null while its download resumes.
  * Resuming starts a new pull, which reuses the partial files.
  */
 const paused = new Map();
@@ -22,9 +23,13 @@ export function useInterruptedPulls({ connection, pulls }) {
   onPausedChange = () => redraw((count) => count + 1);
   useEffect(() => {
     const asking = new AbortController();
-    const keep = ({ interrupted }) => {
-      for (const [model, entry] of paused) if (entry === null || entry === true) paused.delete(model);
-      for (const model of interrupted) paused.set(model, true);
+    const keep = ({ interrupted_bytes: sizes }) => {
+      const before = new Map(paused);
+      for (const [model, entry] of before) if (!entry?.model_id) paused.delete(model);
+      for (const [model, size] of Object.entries(sizes)) {
+        const { done_bytes: done = size, total_bytes: total } = before.get(model)?.total_bytes ? before.get(model) : {};
+        paused.set(model, { done_bytes: done, total_bytes: total });
+      }
       onPausedChange();
     };
     if (connection === "open") call("GET", "pulls", undefined, asking.signal).then(keep, () => {});
@@ -61,9 +66,10 @@ export function getAgain(model, spread = false) {
 
 /**
  * A button that downloads a model from another node or the hub, and then shows the progress. `alias` is the model's
- * short name, which lets the node fall back to the model's other format if the hub refuses this one.
+ * short name, which lets the node fall back to the model's other format if the hub refuses this one. `size` is the
+ * download's expected size in bytes.
  */
-export function Pull({ model, label, spread, alias }) {
+export function Pull({ model, label, spread, alias, size }) {
   const live = useLive();
   const pull = live.pulls[model];
   const { run, failure } = useAction();
@@ -95,6 +101,7 @@ export function Pull({ model, label, spread, alias }) {
     )}
     ${pull && !pull.failure && html`<${Progress} pull=${pull} onCancel=${pause} stop="Pause" />`}
     ${pull?.notes?.length > 1 && html`<p class="hint">${said(pull.notes.at(-1))}</p>`}
+    ${pausedPull && html`<${Paused} done=${pausedPull.done_bytes} total=${pausedPull.total_bytes || size} />`}
     ${!pull && html`<button type="button" onClick=${begin} aria-label=${`${next} ${shortModel(model)}`}><${Icon} name="download" />${next}</button>`}
     ${pausedPull && html`<button type="button" class="quiet" onClick=${forget}><${Icon} name="trash" />Delete the partial download</button>`}
     ${failure ? html`<${Problem} ...${failure} model=${model} />` : pull?.failure && html`<${Failed} pull=${pull} retry=${begin} dismiss=${() => act("DELETE", path(model))} />`}
@@ -126,6 +133,14 @@ function Progress({ pull, node, onCancel, stop = "Cancel" }) {
       <span class="grow">${title}${total > 0 && `: ${figures.join(" · ")}`}</span>
       <button type="button" class="quiet" onClick=${onCancel}>${stop}</button>
     </div>
+  </div>`;
+}
+
+function Paused({ done, total }) {
+  const isKnown = total >= done && total > 0;
+  return html`<div class="transfer">
+    ${isKnown && html`<progress value=${done / total} aria-label="Downloaded" />`}
+    Paused at ${isKnown ? `${percent(done / total)} · ${bytes(done)} of ${bytes(total)}` : bytes(done)}
   </div>`;
 }
 

@@ -69,7 +69,8 @@ export function answer({ id, model }, count) {
 /** Let the model continue the last message. */
 export function goOn({ id, model, messages }) {
   const { stopped, error, code, param, fields, stats, others, version, ...kept } = ended(messages.at(-1));
-  begin(id, { ...kept, model }, (stored, begun) => [...stored.slice(0, -1), { ...begun, others, version }]);
+  const earlierTokens = (kept.earlierTokens ?? 0) + (stats?.tokens ?? 0); // `stats` counts only the latest part
+  begin(id, { ...kept, model, earlierTokens }, (stored, begun) => [...stored.slice(0, -1), { ...begun, others, version }]);
 }
 
 /** From now on, take over every response that no tab is writing. */

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import httpx
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import Page, Route, expect
 
+from meshinfer.base.errors import PeerLost
 from tests.api.web.conftest import Node
 from tests.api.web.test_chat_history import begin, button, field, say, second_tab, texts
 from tests.tools.backend import Script
@@ -84,3 +86,40 @@ def test_the_focus_stays_near_a_control_that_goes(node: Node, page: Page, screen
     expect(page.locator(".conversations li")).to_be_focused()
     button(page, "Delete one").press("Enter")
     expect(page.locator("main:focus-within")).to_have_count(1)
+
+
+@pytest.mark.ci
+def test_an_interrupted_response_offers_to_continue_and_keeps_its_count(node: Node, page: Page):
+    node.backend.script = Script(answer="abcdefgh", fail=PeerLost("ben is gone"), fail_after_tokens=6)
+    field(page).fill("go")
+    button(page, "Send").click()
+    expect(page.get_by_role("alert")).to_be_visible()
+    expect(page.locator(".figures")).to_contain_text("6 tokens")
+    expect(page.locator(".context")).to_contain_text("about 7 of")
+    expect(page.locator("footer").get_by_role("button", name="Try again")).to_be_visible()
+    node.backend.script = Script(answer="gh")
+    with page.expect_response("**/v1/chat/completions"):
+        page.get_by_role("alert").get_by_role("button", name="Continue").click()
+    expect(texts(page)).to_have_text(["go", "abcdefgh"])
+    expect(page.locator(".figures")).to_contain_text(re.compile("[89] tokens"))  # the usage may count the end token
+
+
+@pytest.mark.ci
+def test_a_page_that_still_connects_does_not_say_that_models_are_missing(page: Page):
+    held: list[Route] = []
+    page.route("**/events", lambda route: held.append(route))  # noqa: PLW0108 - Playwright sets an attribute on it
+    page.reload()
+    expect(page.get_by_label("Model", exact=False).first).to_contain_text("Connecting")
+    expect(page.get_by_text("There is no model here yet")).to_have_count(0)
+    page.unroute_all(behavior="ignoreErrors")
+
+
+@pytest.mark.ci
+def test_an_empty_file_is_named_and_an_empty_list_is_no_tab_stop(page: Page):
+    page.locator(".composer > button").first.focus()
+    page.keyboard.press("Shift+Tab")
+    expect(page.locator(".attached:focus")).to_have_count(0)
+    page.locator(".composer input[multiple]").set_input_files(
+        {"name": "a.txt", "mimeType": "text/plain", "buffer": b""}
+    )
+    expect(page.get_by_text("a.txt is empty.")).to_be_visible()

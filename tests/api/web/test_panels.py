@@ -24,6 +24,7 @@ from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.units import GIB, MIB, format_bytes
 from meshinfer.models.catalogue import CHOICES
 from meshinfer.models.store import ModelStore
+from meshinfer.node.instances import Instance
 from meshinfer.planning.changes import Change, with_changes
 from meshinfer.planning.files.downloads import as_if_everywhere
 from meshinfer.planning.plan import Preview
@@ -46,6 +47,9 @@ NAMELESS = """[...document.querySelectorAll("button, a, select, textarea, input"
     .map((one) => one.outerHTML)"""
 TOO_WIDE = """[document.documentElement, document.querySelector("main"), document.querySelector("main > *")]
     .filter((one) => one.scrollWidth > one.clientWidth)
+    .map((one) => one.outerHTML.slice(0, 100))"""
+SMALL_TARGETS = """[...document.querySelectorAll("button, .button, select, textarea, summary, .bar a")]
+    .filter((one) => one.checkVisibility() && Math.min(one.offsetWidth, one.offsetHeight) < 44)
     .map((one) => one.outerHTML.slice(0, 100))"""
 BAD_LAYOUTS = """async () => {
     const { arrange } = await import("./page/layout.js");
@@ -95,7 +99,7 @@ def test_a_model_is_loaded_and_unloaded(
         with page.expect_event("dialog") as notice:
             page.get_by_role("button", name="Unload").click()
         assert notice.value.message.startswith("The batch reviews.csv needs")
-        assert notice.value.message.endswith(f"will load it again. To end that, run {batch['command']}")
+        assert notice.value.message.endswith("will load it again. To end that, cancel it in the Activity panel.")
         expect(page.get_by_text("No model is loaded.")).to_be_visible()
 
 
@@ -118,8 +122,20 @@ def test_the_plan_follows_the_laptops_and_can_be_split_by_hand(
         load.press("Enter")
         expect(page.get_by_text("ready", exact=True)).to_be_visible()
         expect(page.locator(".model:focus-within")).to_have_count(1)
+        (split,) = node.backend.instances()
+        page.get_by_role("button", name="Change …").click()
+        expect(page.get_by_label("Layers on laptop-1")).to_have_value("1")
+        expect(page.get_by_label("Context to reserve")).to_have_value(str(split.placement.context_tokens))
+        page.get_by_label("Context to reserve").select_option("512")
+        load.click()
+        expect(page.get_by_role("button", name="Close")).to_have_count(0)
         page.unroute_all()
-    assert {*node.backend.instances()[0].placement.node_ids} == {*NODE_IDS[1:]}
+    (changed,) = node.backend.instances()
+    assert {*split.placement.node_ids} == {*NODE_IDS[1:]}
+    assert changed.placement.context_tokens == 512
+    assert [(seat.node_id, seat.end) for seat in changed.placement.seats] == [
+        (seat.node_id, seat.end) for seat in split.placement.seats
+    ]
 
 
 def test_an_engine_can_be_chosen_once_a_node_has_a_second_one(
@@ -161,6 +177,10 @@ class PlanningBackend(FakeBackend):
         card = await self.model_card(place.model_id)
         topology = as_if_everywhere(with_changes(self.topology(), assumed), card)
         return plan(topology, card, place.workload, place.constraints)
+
+    async def place(self, place: Place) -> Instance:
+        placement = place.placement or (await self.previews(place)).plans[0].placement
+        return await super().place(replace(place, placement=replace(placement, is_fixed=place.is_fixed)))
 
 
 def test_the_advised_change_can_be_assumed_but_not_loaded(
@@ -221,7 +241,9 @@ def test_the_question_says_that_a_deletion_unloads(start_node: Callable[..., Any
     entry = ModelEntry(ModelId("fake/tiny"), "digest", GIB, (NODE_IDS[1],), "ready", {NODE_IDS[0]: 300 * MIB})
     node.backend.models = lambda: (entry,)
     with open_page(node, "#/models") as page:
-        page.evaluate("window.confirm = (question) => !(window.asked = question); 0")
+        page.evaluate(
+            "window.asked = new Promise((resolve) => (window.confirm = (question) => void resolve(question))); 0"
+        )
         page.get_by_role("button", name="Delete tiny").click()
         assert "The model is unloaded on all nodes." in page.evaluate("asked")
 
@@ -255,6 +277,7 @@ def test_a_model_is_pulled_with_its_progress_and_deleted(start_node: Callable[..
         page.get_by_role("button", name="Download Llama-3.2-1B-Instruct-4bit").click()
         expect(page.get_by_text("50 % · 6.0 MiB of 12.0 MiB")).to_be_visible()
         page.get_by_role("button", name="Pause").click()
+        expect(page.get_by_text("Paused at 50 % · 6.0 MiB of 12.0 MiB")).to_be_visible()
         page.get_by_role("button", name="Continue Llama").click()
         page.get_by_role("button", name="Pause").click()
         with page.expect_response(re.compile(r"/pulls/.*\?discard=true")) as discarded:
@@ -284,8 +307,10 @@ def test_an_interrupted_download_is_listed(
 ):
     partial = ModelStore(tmp_path / "models").partial(ModelId("owner/half"))
     partial.begin("hub")
+    (partial.files / "weights").write_bytes(bytes(MIB))
     with open_page(start_node(), "#/models") as page:
         expect(page.get_by_role("button", name="Continue half")).to_be_visible()
+        expect(page.get_by_text("Paused at 1.0 MiB")).to_be_visible()
         page.get_by_role("button", name="Delete the partial download").click()
         expect(page.get_by_role("heading", name="half")).to_have_count(0)
     assert not partial.root.exists()
@@ -608,7 +633,7 @@ def test_a_lost_node_is_told_with_the_age_of_what_is_shown(
 
 
 def test_every_panel_fits_the_screen_and_names_its_controls(
-    start_node: Callable[..., Any], open_page: Callable[..., Any]
+    start_node: Callable[..., Any], open_page: Callable[..., Any], screen: str
 ):
     with open_page(start_node()) as page:
         navigation = page.get_by_role("navigation", name="Panels")
@@ -617,3 +642,4 @@ def test_every_panel_fits_the_screen_and_names_its_controls(
             expect(page.locator(f"main.panel-{panel}")).to_be_visible()
             assert page.evaluate(TOO_WIDE) == [], panel
             assert page.evaluate(NAMELESS) == []
+            assert screen == "wide" or page.evaluate(SMALL_TARGETS) == []

@@ -33,8 +33,15 @@ def test_the_link_of_a_key_opens_only_the_chat(start_node: Callable[..., Any], o
         assert page.evaluate(TOO_WIDE) == page.evaluate(NAMELESS) == []
         script = page.get_by_role("listitem").filter(has_text="script")
         expect(script).to_contain_text("tiny: 1 request")
+        expect(script.get_by_text("no expiry")).to_be_visible()
         script.get_by_role("combobox").select_option("expires now")
+        with page.expect_event("dialog", lambda dialog: "expire now?" in dialog.message):
+            script.get_by_role("button", name="Save").click()
         expect(script.get_by_text("expired")).to_be_visible()
+        script.get_by_role("combobox").press("ArrowDown")
+        expect(script.get_by_role("button", name="Save")).to_be_enabled()
+        listed = httpx.get(f"{node.url}/keys", headers={"x-api-key": "secret"}).json()["keys"]
+        assert [each["name"] for each in listed if each["is_expired"]] == ["script"]
         script.get_by_role("button", name="Renew").click()
         expect(script.get_by_text("expired")).to_have_count(0)
         page.get_by_label("Name of the new key").fill("a/b")
@@ -73,8 +80,19 @@ def test_a_pause_names_the_models_that_stop(start_node: Callable[..., Any], open
         assert page.evaluate("window.question") == "tiny cannot run without laptop-0. Pause anyway?"
         page.get_by_role("button", name="Resume").click()
         expect(page.get_by_role("button", name="Pause", exact=True)).to_be_visible()
-        node.run(lambda: node.backend.set_card(NODE_IDS[1], paused=True, draining=True))
+        node.run(lambda: node.backend.set_card(NODE_IDS[1], paused=True, paused_until=2**31, draining=True))
         expect(page.locator(".laptop", has_text="laptop-1")).to_contain_text("paused")
         node.backend.missing.append(MemberEntry(NODE_IDS[0], "laptop-0", "paused", "", node.run(trio.current_time)))
         expect(page.get_by_text("You can resume it below.")).to_be_visible()
+        node.backend.missing.append(MemberEntry(NODE_IDS[1], "laptop-1", "paused", "", node.run(trio.current_time)))
+        expect(page.get_by_text(re.compile("It resumes by itself on .* in its own Mesh panel"))).to_be_visible()
+        reason = (
+            "laptop-1 is paused: `meshinfer resume` there ends that. It cannot take part, but --layers requires it."
+        )
+        module = "new URL('html.js', document.querySelector('script[type=module]').src)"
+        said = page.evaluate(f"async (text) => (await import({module})).said(text).join('')", reason)
+        assert said.startswith(
+            "laptop-1 is paused: Resume in the Mesh panel there ends that. It cannot take part, but your split requires it. "
+            "The pause of laptop-1 ends by itself on "
+        )
     assert not node.backend.pausing.is_paused
