@@ -43,6 +43,7 @@ from meshinfer.wire.logs import LogPage, LogQuery
 from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import GenerateRequest
+from meshinfer.wire.trial import DropReply, SoftwareVersions
 from meshinfer.wire.wifi import WifiReport
 
 
@@ -325,6 +326,12 @@ class AgentBackend:
 
     async def check_layers(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
         return await self._services.layer_checks.self_test(instance_id, node_id)
+
+    async def versions(self, node_id: NodeId) -> SoftwareVersions:
+        return await self._services.trial_calls.versions(node_id)
+
+    async def drop_stage(self, instance_id: InstanceId, node_id: NodeId) -> DropReply:
+        return await self._services.trial_calls.drop_stage(instance_id, node_id)
 
     async def embed(self, request: EmbedRequest) -> bytes:
         return await self._services.sessions.embed(request)

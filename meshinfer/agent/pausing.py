@@ -10,8 +10,8 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 
 import trio
@@ -74,6 +74,7 @@ class Pausing:
         self._deadline = self._removal_deadline = -math.inf
         """When the pause and any removal from the mesh end, on the monotonic clock, which time changes leave alone."""
         self._is_free = self._is_announced = False
+        self._pretences = 0
         self._changes = ChangeSignal()
         with suppress(OSError, ValueError):
             self.until, self._deadline = float(self._path.read_text("ascii")), math.inf
@@ -98,6 +99,17 @@ class Pausing:
     async def resume(self) -> None:
         await self._set(0.0)
         await trio.sleep(GOSSIP_SECONDS)  # let the next request's planner learn that this node is back
+
+    @contextmanager
+    def seeming_paused(self) -> Generator[None]:
+        """Take no new layers in this context, but keep the present ones."""
+        self._pretences += 1
+        try:
+            self._announce()
+            yield
+        finally:
+            self._pretences -= 1
+            self._announce()
 
     async def ask_to_hand_over(self, node: NodeId) -> int | None:
         """Ask a node that is about to be removed to hand over its layers and stored requests, and wait.
@@ -174,10 +186,10 @@ class Pausing:
         is_wanted = main.paused if main else self.is_paused or trio.current_time() < self._removal_deadline
         if self._node.is_leaving:
             self._is_announced = False
-        elif is_wanted != self._is_announced:
-            self._is_announced = is_wanted
-            self._node.announce(paused=is_wanted, draining=is_wanted)
-        return self._is_announced
+        elif (is_shown := is_wanted or self._pretences > 0) != self._is_announced:
+            self._is_announced = is_shown
+            self._node.announce(paused=is_shown, draining=is_shown)
+        return self._is_announced and is_wanted
 
     async def _set(self, seconds: float) -> None:
         self.until, self._deadline = time.time() + seconds if seconds else 0.0, trio.current_time() + seconds

@@ -10,6 +10,7 @@ import trio
 
 from meshinfer.agent.other_meshes import follow_mesh_ids, set_aside, take_back
 from meshinfer.agent.pausing import RESPONSES_SECONDS, Pausing
+from meshinfer.agent.trial_calls import TrialCalls
 from meshinfer.base.ids import InstanceId, NodeId
 from meshinfer.failover.replicas.awaiting import BlockWaits
 from meshinfer.failover.replicas.seat_blocks import SeatBlocks
@@ -84,6 +85,7 @@ class Services(NamedTuple):
     layer_checks: LayerChecks
     logs: MeshLogs
     usage: MeshUsage
+    trial_calls: TrialCalls
 
     @classmethod
     def of(cls, this_node: ThisNode) -> Services:
@@ -115,7 +117,8 @@ class Services(NamedTuple):
         seats.on_deletion = placer.loader.deleted
         returns = ChosenReturns(this_node, planner, placer.choices)
         logs, usage = MeshLogs(this_node), MeshUsage(this_node, registry)
-        return cls(this_node, *services, pausing, returns, detached, batches, checks, logs, usage)
+        trial_calls = TrialCalls(this_node, seats.runners, pausing)
+        return cls(this_node, *services, pausing, returns, detached, batches, checks, logs, usage, trial_calls)
 
     def is_working(self) -> bool:
         """Whether this node is the origin or a stage of a request, or has a seat of an instance that is still loading."""

@@ -37,6 +37,7 @@ from meshinfer.api.admin.metrics import MeshGauges, Metrics
 from meshinfer.api.admin.models import FetchingApi, PullingApi
 from meshinfer.api.admin.recent_requests import RecentRequests
 from meshinfer.api.admin.stored import StoredApi
+from meshinfer.api.admin.trial import TrialApi
 from meshinfer.api.admin.wifi import WifiApi
 from meshinfer.api.backend import Backend
 from meshinfer.api.errors import drop_tracebacks
@@ -149,6 +150,7 @@ def make_app(
         *LayerCheckApi(backend).routes(),
         *LogsApi(backend).routes(),
         *MembersApi(backend).routes(),
+        *TrialApi(backend).routes(),
         *WifiApi(backend).routes(),
         *MeshNameApi(backend, settings).routes(),
         *SignInApi(backend.registry, signers, backend.node_id).routes(),

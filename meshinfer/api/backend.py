@@ -36,6 +36,7 @@ from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import DeletionReports
 from meshinfer.wire.requests import GenerateRequest
 from meshinfer.wire.roster import Roster
+from meshinfer.wire.trial import DropReply, SoftwareVersions
 from meshinfer.wire.wifi import WifiReport
 
 
@@ -386,6 +387,14 @@ class Backend(Protocol):
 
     async def check_layers(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
         """Have a node compare its devices with its CPU, on the layers of an instance."""
+        ...
+
+    async def versions(self, node_id: NodeId) -> SoftwareVersions:
+        """Ask a node for the versions of its system, drivers and engines."""
+        ...
+
+    async def drop_stage(self, instance_id: InstanceId, node_id: NodeId) -> DropReply:
+        """Have a node kill its runners of an instance, and wait for the failover."""
         ...
 
     async def embed(self, request: EmbedRequest) -> bytes:

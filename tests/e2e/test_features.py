@@ -28,9 +28,11 @@ from typer.testing import CliRunner
 
 from meshinfer.base.build import build_version
 from meshinfer.cli.app import app
+from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.chat.repl import Conversation
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.model_files.pulling import get_model
+from meshinfer.cli.report import trial
 from meshinfer.models.pull import pull
 from meshinfer.models.store import ModelStore
 from meshinfer.node.records.files import read_records
@@ -622,6 +624,20 @@ def test_two_models_with_one_name_both_stay_reachable(mesh: LocalMesh, tmp_path:
     assert chat(mesh, "twin", question(1))["usage"]["prompt_tokens"] == 3
 
 
+def test_a_trial_tries_both_engines_a_split_and_a_failover(
+    mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trial, "PROBE_SECONDS", 0)  # these agents run no probes
+    file = write_predicting_gguf(tmp_path / "gguf", "llama") / "model.gguf"
+    model = add(mesh, file.rename(tmp_path / "tried.gguf"))
+    rows = trial.run_trial(Agent(mesh.url("alpha"), ""), model, mesh.directory / "alpha", lambda _: None).rows
+    assert [each for each in rows if each.result == "failed"] == []
+    passed = [each.part for each in rows if each.result == "passed"]
+    assert len([each for each in passed if each.startswith(("alpha: ", "beta: "))]) == 4
+    assert {f"{part} across the laptops" for part in ("split", "failover")} <= {*passed}, rows
+    assert not instances(mesh.url("alpha"))
+
+
 def test_a_report_and_anothers_log_have_no_secret_name_or_address(mesh: LocalMesh, tmp_path: Path) -> None:
     model, home = add(mesh, language_model(tmp_path / "acme-contracts")), str(mesh.directory / "alpha")
     key = HTTP.post(f"{mesh.url('alpha')}/keys", json={"name": "grandmother"}).json()["key"]
@@ -644,7 +660,7 @@ def test_a_report_and_anothers_log_have_no_secret_name_or_address(mesh: LocalMes
 
     run("report", "--bench", model, "-o", str(file := tmp_path / "report.md"))
     report = file.read_text(encoding="utf-8")
-    for part in ("laptop 1 → laptop 2", "## Log of laptop 2", "laptop 1 joined", "GENERATED TOKENS/S", "versions"):
+    for part in ("laptop 1 → laptop 2", "## Log of laptop 2", "laptop 1 joined", "GENERATED TOKENS/S", "engines: MLX"):
         assert part in report
     laptops = (each.facts for each in read_records(Path(home)) if each.kind == LAPTOP)
     assert [each.version for each in laptops] == [build_version()] * len(LAYERS), "known also while they are away"

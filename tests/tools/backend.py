@@ -63,6 +63,7 @@ from meshinfer.wire.messages import HubModel, Place
 from meshinfer.wire.model_copies import CopiesReport, DeletionReports
 from meshinfer.wire.requests import Finished, Generated, GenerateRequest, GenerationFailed, Waiting
 from meshinfer.wire.roster import Roster, RosterEntry
+from meshinfer.wire.trial import DropReply, SoftwareVersions
 from meshinfer.wire.wifi import WifiReport
 from tests.tools.text import CHAT_TEMPLATE, tiny_tokenizer, write_tiny_text
 
@@ -260,6 +261,14 @@ class FakeBackend:
     async def check_layers(self, instance_id: InstanceId, node_id: NodeId) -> CheckReply:
         del instance_id, node_id
         return CheckReply(())
+
+    async def versions(self, node_id: NodeId) -> SoftwareVersions:
+        del node_id
+        return SoftwareVersions("", "", "")
+
+    async def drop_stage(self, instance_id: InstanceId, node_id: NodeId) -> DropReply:
+        del instance_id, node_id
+        return DropReply(has_moved=False)
 
     async def text_directory(self, model_id: ModelId) -> Path:
         await self.model_card(model_id)

@@ -103,6 +103,7 @@ ACCESS: Mapping[str, ApiRole] = {
     "DELETE /instance/{instance_id}": ApiRole.OWNER,
     "GET /instance/{instance_id}": ApiRole.OWNER,
     "POST /instance/{instance_id}/check": ApiRole.OWNER,
+    "POST /instance/{instance_id}/drop/{node:path}": ApiRole.OWNER,
     "POST /invitation": ApiRole.OWNER,
     "GET /keys": ApiRole.OWNER,
     "POST /keys": ApiRole.OWNER,
@@ -132,6 +133,7 @@ ACCESS: Mapping[str, ApiRole] = {
     "GET /topology": ApiRole.OWNER,
     "GET /topology/losses": ApiRole.OWNER,
     "GET /topology/remarks": ApiRole.OWNER,
+    "GET /topology/versions/{node:path}": ApiRole.OWNER,
     "GET /topology/wifi": ApiRole.OWNER,
 }
 

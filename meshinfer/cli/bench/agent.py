@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from meshinfer.base.errors import MeshinferError
-from meshinfer.base.ids import ModelId
 from meshinfer.cli.agent_client import NoAgent, get
 from meshinfer.cli.agents.agent_lookup import home_names, store_of
 from meshinfer.cli.agents.model_choice import meant_among
@@ -37,19 +36,19 @@ class Agent:
 
 @contextmanager
 def agent_for(
-    model: str, api: str | None, home: Path | None, api_key: str, tell: Callable[[str], None]
+    model: str | None, api: str | None, home: Path | None, api_key: str, tell: Callable[[str], None]
 ) -> Generator[Agent]:
     """Yield a running agent; start one if there is none. `tell` receives progress messages.
 
     Raises:
         NoAgent: nothing answers at the address that was named.
-        UnknownModel: no agent runs, and the home has no such model.
+        UnknownModel: no agent runs, and the home lacks `model`. None requires no model.
     """
     url = _running(api, home, api_key)
     if url is not None:
         yield Agent(url, api_key)
         return
-    with _started(ModelId(model), home_or_default(home), api_key, tell) as own:
+    with _started(model, home_or_default(home), api_key, tell) as own:
         yield own
 
 
@@ -73,11 +72,12 @@ def _running(api: str | None, home: Path | None, api_key: str) -> str | None:
 
 
 @contextmanager
-def _started(model: ModelId, home: Path, api_key: str, on_progress: Callable[[str], None]) -> Generator[Agent]:
-    held = [each.model_id for each in store_of(home).held()]
-    resolved = meant_among(model, home_names(home, api_key, held))
-    if resolved.model_id not in held and not resolved.found:
-        raise not_in_mesh(resolved.model_id, held)
+def _started(model: str | None, home: Path, api_key: str, on_progress: Callable[[str], None]) -> Generator[Agent]:
+    if model:
+        held = [each.model_id for each in store_of(home).held()]
+        resolved = meant_among(model, home_names(home, api_key, held))
+        if resolved.model_id not in held and not resolved.found:
+            raise not_in_mesh(resolved.model_id, held)
     on_progress("starting an agent …")
     make_home(home)
     stack = ExitStack()

@@ -13,17 +13,18 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.agent_client import delete, get, instances_of, post
+from meshinfer.cli.agent_client import delete, get, given, instances_of
 from meshinfer.cli.agents.instances import has_engine, is_same_placement, load_model, wait_ready
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
 from meshinfer.cli.bench.report import Report, from_json, read_json
-from meshinfer.cli.output.terminal import err
+from meshinfer.cli.output.terminal import err, printable
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.plan_schemas import PlacementAnswer
@@ -34,6 +35,9 @@ REPORT_SECONDS = 7.0
 _POLL_SECONDS = 0.2
 _ID = re.compile(r"[0-9a-f]{6,32}")
 """Matches a placement id or a prefix of one."""
+_OPTIONS = {"context": "context_tokens", "engine": "forced_engine", "experts_on_disk": "allows_disk_experts"}
+_OPTIONS |= {name: name for name in ("model_id", "concurrency", "max_concurrency", "kv_cache", "activations")}
+"""The options of a load, with the fields of a placement that record them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +72,8 @@ class Workbench:
     agent: Agent
     model: str
     tell: Callable[[str], None]
-    _before: list[PlacementAnswer] = field(default_factory=list)
-    """Placements that were replaced for the measurement."""
+    _before: list[InstanceAnswer] = field(default_factory=list)
+    """The instances of all models before the first placement, which may replace or evict them."""
     _placed: bool = False
     """Whether the running instance was placed for the measurement."""
     engines: dict[str, Any] = field(default_factory=dict[str, Any], kw_only=True)
@@ -94,14 +98,16 @@ class Workbench:
             return wait_ready(self.agent.url, self.agent.api_key, running[0], self.tell)
         if not self._placed:
             self._wait_unused()
-            self._placed, self._before = True, [each["placement"] for each in running]
+            loaded = get(self.agent.url, self.agent.api_key, "/instance")["instances"]
+            self._before = [each for each in loaded if each["instance_id"] not in extras and each["state"] != "broken"]
+            self._placed = True
         body: dict[str, Any] = {"placement": placement} if placement else {
             "model_id": self.model,
             "context": need.context_tokens,
             "concurrency": need.concurrency,
             **self.engines,
         }  # fmt: skip
-        if running:
+        if self._instances():
             body["replace"] = True
         return load_model(self.agent.url, self.agent.api_key, self.model, body, self.tell)
 
@@ -135,18 +141,31 @@ class Workbench:
         return [plain, cached]
 
     def restore(self) -> None:
-        """Restore the previous placements. If that fails, print why instead of raising."""
+        """Restore the model's previous placements, and the models that were evicted. Prints what fails."""
         if not self._placed or self.agent.is_own:  # a temporary agent is about to exit anyway
             return
         self.tell("restoring the mesh …")
-        try:
-            for instance in self._instances() if not self._before else ():
-                delete(self.agent.url, self.agent.api_key, f"/instance/{instance['instance_id']}")
-            for index, placement in enumerate(self._before):
-                body = {"placement": placement, "replace": index == 0}
-                post(self.agent.url, self.agent.api_key, "/instance", body)
-        except MeshinferError as error:
-            err.print(f"Could not restore the previous placements: {error}", style="yellow", soft_wrap=True)
+        agent, own = (self.agent.url, self.agent.api_key), [it for it in self._before if it["model_id"] == self.model]
+        with _printing_failure(self.model):
+            for instance in () if own else self._instances():
+                delete(*agent, f"/instance/{instance['instance_id']}")
+            for index, instance in enumerate(own):
+                self._place_again(instance, replaces=index == 0)
+        for instance in (each for each in self._before if each not in own):
+            with _printing_failure(instance["model_id"]):
+                if all(
+                    each["instance_id"] != instance["instance_id"] for each in get(*agent, "/instance")["instances"]
+                ):
+                    self._place_again(instance, replaces=False)
+
+    def _place_again(self, instance: InstanceAnswer, *, replaces: bool) -> None:
+        load = partial(load_model, self.agent.url, self.agent.api_key, instance["model_id"], tell=self.tell)
+        placement = instance["placement"]
+        load({"placement": placement, "replace": replaces})
+        if not instance.get("chosen_by_user"):  # a posted placement counts as chosen, until the planner replaces it
+            options = {option: placement.get(name) for option, name in _OPTIONS.items()}
+            draft = None if placement.get("auto_draft") else placement.get("draft")
+            load(given(**options, draft=draft, replace=True))
 
     def _instances(self) -> list[InstanceAnswer]:
         found = get(self.agent.url, self.agent.api_key, "/instance")["instances"]
@@ -162,6 +181,14 @@ class Workbench:
                     do="try again when they have ended",
                 )
             time.sleep(_POLL_SECONDS)
+
+
+@contextmanager
+def _printing_failure(model: str) -> Generator[None]:
+    try:
+        yield
+    except MeshinferError as error:
+        err.print(printable(f"Could not restore the placement of {model}: {error}"), style="yellow", soft_wrap=True)
 
 
 def _has_expert_cache(placement: PlacementAnswer) -> bool:

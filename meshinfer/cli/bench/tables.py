@@ -29,10 +29,12 @@ def report_shown(report: Report, home: Path | None = None) -> RenderableType:
     if any(point.predicted and not point.prediction_is_measured for point in report.points):
         doubt = f"Part of the prediction is assumed: `meshinfer plan {report.model_id} --explain` says what."
         parts.append(Text(with_home(doubt, home), style="dim"))
+    return Group(*parts, *steps_table(report), "", bars(report), "", memory_table(report))
+
+
+def steps_table(report: Report) -> list[RenderableType]:
     names = stage_names(report.placement, {node.node_id: node.name for node in report.nodes})
-    parts += timelines_shown({each.point.label: each.steps for each in report.points[:_MOST_TIMELINES]}, names)
-    parts += ["", bars(report), "", memory_table(report)]
-    return Group(*parts)
+    return timelines_shown({each.point.label: each.steps for each in report.points[:_MOST_TIMELINES]}, names)
 
 
 def heading(report: Report) -> Text:

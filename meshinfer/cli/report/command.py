@@ -18,6 +18,24 @@ from meshinfer.system.signals import terminate_as_interrupt
 
 
 def report(
+    trial: Annotated[
+        bool,
+        typer.Option(
+            "--trial",
+            help="Also try a real model on every GPU and CPU, split across the laptops, and with a failover. "
+            "Takes about ten minutes with GPUs.",
+        ),
+    ] = False,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model",
+            metavar="MODEL",
+            parser=model_name,
+            show_default="one of up to a few GB",
+            help="The model of the trial.",
+        ),
+    ] = None,
     bench: Annotated[
         str | None,
         typer.Option(
@@ -28,8 +46,13 @@ def report(
         ),
     ] = None,
     self_test: Annotated[
-        bool, typer.Option("--self-test", help="Also run `meshinfer doctor --self-test` on this laptop.")
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--self-test/--no-self-test",
+            show_default="with --trial",
+            help="Also run `meshinfer doctor --self-test` on this laptop.",
+        ),
+    ] = None,
     output: Annotated[
         Path | None,
         typer.Option(
@@ -55,8 +78,13 @@ def report(
     path = output or Path(time.strftime("meshinfer-report-%Y-%m-%d-%H%M%S.md"))
     if not path.absolute().parent.is_dir():
         raise typer.BadParameter(f"there is no directory {path.absolute().parent}", param_hint="--output")
+    if model and not trial:
+        raise typer.BadParameter("it names the model of --trial", param_hint="--model")
     with Steps() as steps, terminate_as_interrupt():
-        facts = collect(api, home, api_key, steps.tell, bench=bench, self_test=self_test)
+        tests, tried = trial if self_test is None else self_test, (model or "") if trial else None
+        facts = collect((api, home, api_key), steps, bench=bench, self_test=tests, trial=tried)
+    for row in facts.trial.rows if facts.trial else ():
+        err.print(printable(f"{row.result:<10}  {row.part}"), markup=False, soft_wrap=True)
     text = document(facts)
     if str(path) == "-":
         out.file.write(text)

@@ -71,10 +71,11 @@ OTHERS = {
         POST /v2/rerank, POST /detokenize, POST /documents, POST /bench/completions""",
     "it concerns models": """POST /api/pull, POST /models/pull, POST /models/fetch, GET /models/forms, GET /models/found,
         GET /pulls, POST /instance, GET /instance/previews, GET /instance/previews/latest, GET /instance/{instance_id},
-        POST /instance/{instance_id}/check, POST /loads""",
+        POST /instance/{instance_id}/check, POST /instance/{instance_id}/drop/{node:path}, POST /loads""",
     "it concerns the mesh": """POST /invitation, POST /keys, GET /members, GET /members/{node:path}, GET /name, PUT /name,
         DELETE /name, GET /node_id, GET /pause, PUT /pause, DELETE /pause, GET /topology, GET /topology/losses,
-        GET /topology/remarks, GET /topology/wifi, GET /health, GET /healthz, GET /readyz, GET /api/version""",
+        GET /topology/remarks, GET /topology/versions/{node:path}, GET /topology/wifi, GET /health,
+        GET /healthz, GET /readyz, GET /api/version""",
     "it serves the page": """GET /, GET /docs, GET /openapi.json, GET /page/{name:path}, POST /page/sign-in,
         POST /page/sign-out, POST /page/failover""",
 }

@@ -104,7 +104,7 @@ def test_each_route_that_reads_json_describes_its_body(routes: list[Route]) -> N
     without = {path for path, methods in paths.items() if "post" in methods and "requestBody" not in methods["post"]}
     cancelling = {"/v1/cancel/{request_id}", "/v1/responses/{response_id}/cancel", "/v1/batches/{batch_id}/cancel"}
     others = {"/v1/files", "/documents", "/invitation", "/page/sign-out", "/page/failover"}
-    assert without == {*cancelling, *others, "/instance/{instance_id}/check"}
+    assert without == {*cancelling, *others, "/instance/{instance_id}/check", "/instance/{instance_id}/drop/{node}"}
 
 
 @pytest.mark.ci

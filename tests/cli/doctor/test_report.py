@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import getpass
 import logging
+import math
 import socket
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from typer.testing import CliRunner
@@ -16,8 +18,14 @@ from meshinfer.cli.app import app
 from meshinfer.cli.doctor.finding import Finding
 from meshinfer.cli.report.collecting import MeshFacts
 from meshinfer.cli.report.document import document
+from meshinfer.cli.report.outcomes import ScoredToken, TrialRow, compared
+from meshinfer.cli.report.trial import TrialResult
+from meshinfer.cli.report.trial_model import candidates
 from meshinfer.node.logs.log_file import writing_log
+from meshinfer.topology.card import NodeCard
+from meshinfer.topology.graph import card_to_json
 from meshinfer.wire.logs import LogEntry
+from tests.tools.machine_cards import gaming_pc, macbook, windows_laptop, without_llama
 
 TOKEN = "hf_" + "t" * 30
 
@@ -84,3 +92,59 @@ def test_a_flood_is_folded_and_displaces_no_start_update_or_loss() -> None:
     assert texts[-1] == flood[-1]
     assert "71 older lines are left out" in report
     assert "laptop 2: away, last seen with meshinfer 0.9.0+a on Darwin arm64\n  Apple M2; 8 cores; 16" in report
+
+
+def trial_rows(report: str) -> dict[str, tuple[str, str]]:
+    """The result and the text of each part, from the table at the beginning of a report."""
+    _, title, table, *_ = report.split("\n\n")
+    assert title == "## Trial"
+    cells = (line.strip("| ").split(" | ") for line in table.splitlines()[2:])
+    return {part: (result.strip("*"), text) for part, result, text in cells}
+
+
+def test_the_trials_table_comes_first_without_names() -> None:
+    rows = [TrialRow("ada: MLX on Apple M2", "failed", "ada at 192.168.7.23\ncannot write | /Users/ada/x")]
+
+    report = document(MeshFacts({}, names={"a" * 8: "ada"}, trial=TrialResult(rows)))
+
+    text = r"laptop 1 at \<address> cannot write \| \<path>"
+    assert trial_rows(report) == {"laptop 1: MLX on Apple M2": ("failed", text)}
+
+
+SURE, TIED = {"a": -0.1, "b": -3.0, "c": -5.0}, {"a": -0.7, "b": -0.8, "c": -5.0}
+
+
+@pytest.mark.parametrize(
+    ("found", "expected", "result"),
+    [
+        ([("a", SURE)], [("a", SURE)], "passed"),
+        ([("b", {"b": -0.7, "a": -0.8, "c": -5.0}), ("c", SURE)], [("a", TIED), ("x", {"x": 0.0})], "passed"),
+        ([("b", {"b": -0.1, "a": -3.0, "c": -5.0})], [("a", SURE)], "failed"),
+        ([("a", SURE), ("x", {"x": -0.1, "y": -3.0, "z": -5.0})], [("a", SURE)] * 2, "failed"),
+        ([("a", {"a": math.nan})], [("a", SURE)], "failed"),
+        ([("a", SURE)], [("a", SURE)] * 2, "failed"),
+        ([], [], "failed"),
+    ],
+)
+def test_responses_may_part_only_at_a_near_tie(
+    found: list[ScoredToken], expected: list[ScoredToken], result: str
+) -> None:
+    assert compared(found, expected, "the CPU's")[0] == result
+
+
+@pytest.mark.parametrize(
+    ("cards", "stored", "expected"),
+    [
+        ([macbook(), gaming_pc()], {}, ["unsloth/Qwen3-4B-Instruct-2507-GGUF__Q4_K_M", "smollm2-135m"]),
+        (
+            [without_llama(macbook())],
+            {"kit": 2**30, "huge": 2**34},
+            ["mlx-community/Qwen3-4B-Instruct-2507-4bit", "kit"],
+        ),
+        ([macbook(), without_llama(windows_laptop())], {}, ["unsloth/Qwen3-0.6B-GGUF__Q4_K_M", "smollm2-135m"]),
+    ],
+)
+def test_the_trials_model_suits_the_laptops(cards: list[NodeCard], stored: dict[str, int], expected: list[str]) -> None:
+    nodes: Any = {card.node_id: card_to_json(card) for card in cards}
+
+    assert list(candidates(nodes, stored)) == expected

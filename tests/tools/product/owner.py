@@ -166,6 +166,19 @@ async def _faulty_gpu(history: RunHistory, rng: random.Random) -> None:
         await trio.sleep(3)  # the agent reads the verdicts again
 
 
+@action("owner", "POST /instance/{instance_id}/drop/{node:path}")
+async def _drop_stage(history: RunHistory, rng: random.Random) -> None:
+    """What `meshinfer report --trial` sends in the middle of a response."""
+    with history.taking(rng, "drop a stage") as laptop:
+        if laptop is None:
+            return
+        node, start = laptop.node.services.this_node, shared_time()
+        if (seat := one_of(rng, list(node.own_card().seats))) is not None:
+            await _command(history, history.entry(rng), "POST", f"/instance/{seat.instance_id}/drop/{laptop.name}")
+            if history.is_calm(start, but=("drop a stage",)):
+                history.require(not node.own_card().paused, "report", f"{laptop.name} stays paused after a trial")
+
+
 @action("owner", "PUT /pause", "DELETE /pause")
 async def _pause(history: RunHistory, rng: random.Random) -> None:
     with history.taking(rng, "pause") as laptop:

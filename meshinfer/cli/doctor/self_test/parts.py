@@ -1,6 +1,7 @@
 """The parts of the self-test, each with a time limit. After a failed part, the test continues with new agents.
 
 confinement     a test program in a parser's place tries each forbidden action
+llama.cpp       if it is installed: each of its devices runs tiny models, and the GPUs are compared with the CPU
 device, model   finds the compute device, then writes and imports a random model of a suitable size
 speed           the model on one agent, measured as by `meshinfer bench`; then mlx-lm's own generation
 unsplit         greedy and seeded requests: alone, then two at once that fill the KV cache; the runner's peak memory
@@ -28,6 +29,8 @@ from importlib import metadata
 from itertools import pairwise
 from typing import Any, Literal
 
+import msgspec
+
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import GIB, format_bytes
@@ -54,9 +57,11 @@ from meshinfer.cli.doctor.self_test.verdicts import (
     judge_speed,
     judge_tokens,
 )
+from meshinfer.machine.device_choice import DeviceRules, choose_devices
 from meshinfer.machine.facts import ENGINE_ANSWER_SECONDS
 from meshinfer.machine.speed_process import ENGINE_VARIABLES
 from meshinfer.models.engine_jobs import engine_command
+from meshinfer.models.formats.extras import LLAMA, installed_extras
 from meshinfer.models.random_model import LlamaShape, token_ids, write_random_model
 from meshinfer.system.agent_process import RunningAgent
 from meshinfer.system.hardware.cpu import usable_cores
@@ -66,6 +71,8 @@ from meshinfer.system.host import gpu_api
 from meshinfer.system.processes import module_command
 from meshinfer.system.redaction import private_texts
 from meshinfer.system.signals import kill_trees
+from meshinfer.topology.devices import EngineDevice
+from meshinfer.wire.found_devices import FoundDevice
 
 MODEL = "self-test"
 PART_SECONDS = 180.0
@@ -134,6 +141,7 @@ class SelfTest:
         self._box, self._on_progress, self._gpus = box, tell, gpus
         self._part_logs: dict[str, dict[str, str]] = {}
         self._device: dict[str, Any] = {}
+        self._llama_devices: Sequence[EngineDevice] = ()
         self._agents: dict[str, RunningAgent] = {}
         self._loaded: tuple[tuple[str, list[int]], Any] | None = None
         """How the model is currently loaded, as ((parallelism, agent process ids), planner's preview), or None."""
@@ -148,6 +156,7 @@ class SelfTest:
         began = time.monotonic()
         parts: list[tuple[str, str, Callable[[], None]]] = [
             ("confinement", "testing the confinement of parsers", self._test_confinement),
+            ("llama.cpp", "listing the devices of llama.cpp", self._list_llama_devices),
             ("device", "starting the engine; the first time this takes half a minute", self._find_device),
             ("model", "writing a model with random weights", self._make_model),
             ("speed", "measuring speed", self._measure_speed),
@@ -165,6 +174,9 @@ class SelfTest:
             if not self._attempt(name, work) and name in {"device", "model"}:
                 self.findings.append(Finding("other parts", f"not run: they need the {name}", state="notice"))
                 break
+        for device in self._llama_devices:
+            self._on_progress(f"testing llama.cpp on {device.name} …")
+            self._attempt(f"llama.cpp {device.device_id}", partial(self._try_llama, device))
         self._judge()
         self.machine["duration"] = f"{time.monotonic() - began:.0f} s"
 
@@ -210,6 +222,18 @@ class SelfTest:
                 )
 
     # --- parts ----------------------------------------------------------------------------------
+
+    def _list_llama_devices(self) -> None:
+        if LLAMA in installed_extras():
+            found = msgspec.convert(self._box.run_job("llama.cpp", engine_command("devices")), list[FoundDevice])
+            self._llama_devices = choose_devices(found, DeviceRules(uses_gpus=CPU not in self._gpus))
+
+    def _try_llama(self, device: EngineDevice) -> None:
+        self._box.use_device("")  # as when the devices were listed
+        self._box.run_job("llama.cpp", engine_command("trial", device.device_id))
+        result = "gives finite logits" if device.is_cpu else "gives the CPU's logits"
+        text = f"{device.name} ({device.backend}) {result} for two tiny models"
+        self.findings.append(Finding(f"llama.cpp {device.device_id}", text))
 
     def _find_device(self) -> None:
         gpus = choose_gpus(self._gpus)

@@ -139,11 +139,15 @@ class Sandbox:
             for pipe in (pipe for process in processes for pipe in (process.stdin, process.stdout) if pipe):
                 pipe.close()
 
+    def require_attempt(self) -> None:
+        """Raise MeshinferError unless this thread is the current attempt's."""
+        if threading.current_thread() is not self._worker:
+            raise MeshinferError("this part of the self-test has ended")
+
     @contextmanager
     def _starting(self) -> Generator[None]:
         with self._lock:
-            if threading.current_thread() is not self._worker:
-                raise MeshinferError("this part of the self-test has ended")
+            self.require_attempt()
             yield
 
 
