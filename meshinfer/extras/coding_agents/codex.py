@@ -41,6 +41,7 @@ _MODELS = ("model", "review_model", "memories.extract_model", "memories.consolid
 _SUBAGENT_MODEL = "agents.default_subagent_model"
 """A setting that cannot be overridden: it accepts only models from Codex's catalogue, and `-c` cannot unset it."""
 _REMOTE = ("--oss", "--local-provider", "--remote", "--cloud", "cloud", "remote-control", "agents", "queue", "app")
+_OWN_TRAFFIC = ("otel.log_user_prompt", "check_for_update_on_startup", "analytics.enabled", "feedback.enabled")
 _ROUTING = ("model", "model_provider", "model_providers", "model_context_window", "profile", "profiles")
 """The keys that select a model or provider. They are omitted when a sub-agent role's file is copied."""
 
@@ -68,7 +69,7 @@ def start(served: Served, user: Invocation) -> Start:
         "model_provider": "meshinfer",
         "model_context_window": served.context_tokens,
         **{f"model_providers.meshinfer.{name}": value for name, value in provider.items()},
-        "otel.log_user_prompt": False,
+        **dict.fromkeys(_OWN_TRAFFIC, False),
     }
     for role in _roles(user):
         if _can_replace(role) and any(_others(served, role.settings)):

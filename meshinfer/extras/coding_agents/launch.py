@@ -10,12 +10,20 @@ import typer
 
 from meshinfer.api.spec.clients import AGENT_CONTEXT
 from meshinfer.base.errors import BadInput, Forbidden, MeshinferError
+from meshinfer.base.units import format_wait
+from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.agent_lookup import agent_url, meant_model, model_capabilities, usable_context, weights_of
 from meshinfer.cli.agents.instances import Loader, has_cache_for
 from meshinfer.cli.options import ApiKeyOption, ApiOption, HomeOption, ModelOption, token_count
 from meshinfer.cli.output.terminal import Steps, err
 from meshinfer.extras.coding_agents.places import ARGUMENTS, Invocation, Served
-from meshinfer.extras.coding_agents.supported import CODING_AGENTS, CodingAgent, only_model, warn_of_short_context
+from meshinfer.extras.coding_agents.supported import (
+    CODING_AGENTS,
+    CodingAgent,
+    only_model,
+    require_able_model,
+    warn_of_short_context,
+)
 from meshinfer.system.processes import replace_process
 from meshinfer.system.programs import find_program, program_command, user_shell
 
@@ -43,6 +51,10 @@ def launch(
             help="Context for the coding agent, in tokens. Its KV cache is reserved at once.",
         ),
     ] = None,
+    anyway: Annotated[
+        bool,
+        typer.Option("--anyway", help="Start even if the model calls no tools, or the first request does not fit."),
+    ] = False,
     home: HomeOption = None,
     api: ApiOption = None,
     api_key: ApiKeyOption = "",
@@ -66,11 +78,16 @@ def launch(
     url = agent_url(api, home)
     chosen = meant_model(url, api_key, model).name if model else only_model(url, api_key, known)
     user = Invocation(arguments or (), os.environ)
-    # Check for conflicts before loading the model, which takes minutes.
-    _check(known, Served(url, api_key, chosen, known.least_context_tokens), user)
+    # Check before loading the model, which takes minutes.
+    usable = usable_context(url, api_key, chosen) or context or known.least_context_tokens
+    expected = Served(url, api_key, chosen, min(context or usable, usable))
+    _check(known, expected, user)
+    if not anyway:
+        require_able_model(known, expected, user, api_key)
     served = _served(url, api_key, chosen, context)
     err.print(f"Starting {known.program} with {served.model} and a context of {served.context_tokens} tokens.")
     warn_of_short_context(known, url, api_key, served.model, served.context_tokens)
+    _print_first_wait(url, api_key, chosen, known.prompt_tokens(user))
     start = known.start(served, user)
     command = program_command(program, start.arguments)
     try:
@@ -90,6 +107,16 @@ def _check(agent: CodingAgent, served: Served, user: Invocation) -> None:
     for each in conflicts:
         if each.place == ARGUMENTS:
             err.print(f"Ignoring {each}: launch chooses the provider and the model.", style="yellow", soft_wrap=True)
+
+
+def _print_first_wait(url: str, api_key: str, model: str, tokens: int) -> None:
+    with suppress(MeshinferError):  # a guest cannot ask the planner
+        query = {"model_id": weights_of(url, api_key, model), "prompt_tokens": tokens, "replace": True}
+        answer = get(url, api_key, "/instance/previews", query)
+        if prediction := answer["previews"][0]["prediction"]:
+            shared = answer.get("shared_prefill")
+            wait = format_wait(shared["seconds"] if shared else prediction["ttft_seconds"])
+            err.print(f"Its first turn should begin after about {wait}, unless its {tokens} tokens are cached.")
 
 
 def _served(url: str, api_key: str, model: str, context: int | None) -> Served:

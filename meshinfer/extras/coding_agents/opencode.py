@@ -38,6 +38,7 @@ _NAMES = ("opencode.json", "opencode.jsonc")
 _KINDS = ("agent", "mode", "command")
 """The kinds of entry that can set their own model. Their keys and directories may also be plural."""
 _REMOTE = ("--attach", "--share", "attach", "github")
+_OWN_TRAFFIC = ("OPENCODE_DISABLE_AUTOUPDATE", "OPENCODE_DISABLE_MODELS_FETCH", "OPENCODE_DISABLE_LSP_DOWNLOAD")
 _PLAIN_BRACE = "\ufdd0"
 """A Unicode noncharacter that stands in for the `{` of {env:…} and {file:…} in Markdown templates.
 
@@ -72,7 +73,7 @@ def start(served: Served, user: Invocation) -> Start:
                 required = {"template": entry.get("template", "")} if kind == "command" else {}
                 ours.setdefault(kind, {})[name] = {**required, "model": model}
     content = json.dumps(merged(_inline(user), ours)).replace(json.dumps(_PLAIN_BRACE)[1:-1], r"\u007b")
-    environment = {_INLINE: content, **without_proxy(served, user.environment)}
+    environment = {_INLINE: content, **dict.fromkeys(_OWN_TRAFFIC, "1"), **without_proxy(served, user.environment)}
     return Start(environment, tuple(take(user.arguments, "-m", "--model")[1]))
 
 

@@ -47,7 +47,7 @@ def start(served: Served, user: Invocation) -> Start:
         "apiKey": "$PI_MESH_KEY",
         "models": [model],
     }
-    environment = {"PI_MESH_PROVIDER": json.dumps(provider), "PI_MESH_KEY": served.key}
+    environment = {"PI_MESH_PROVIDER": json.dumps(provider), "PI_MESH_KEY": served.key, "PI_OFFLINE": "1"}
     choice = ("--provider", "meshinfer", "--model", served.model, "--models", f"meshinfer/{served.model}")
     return Start(
         environment | without_proxy(served, user.environment),

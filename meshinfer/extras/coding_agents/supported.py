@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 
-from meshinfer.base.errors import BadInput, MeshinferError, UnknownModel
+from meshinfer.base.errors import BadInput, MeshinferError, Refused, UnknownModel
 from meshinfer.base.ids import ModelId
-from meshinfer.cli.agent_client import get
+from meshinfer.cli.agent_client import get, post
 from meshinfer.cli.agents.agent_lookup import embedders, mesh_names, usable_context
 from meshinfer.cli.output.terminal import err
 from meshinfer.extras.coding_agents import claude, codex, opencode, pi
@@ -22,6 +23,8 @@ All are in the catalogue, and support tool calls and a long context.
 """
 _MEMORY_PER_FILE_BYTE = 1.25
 """Memory needed per byte of model file. The margin covers the runners and GGUF files, which can be 10 % larger."""
+_LEAST_RESPONSE_TOKENS = 1024
+"""The room that a first request needs beside its prompt, for a task and a short response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +33,15 @@ class CodingAgent:
     install: str
     start: Callable[[Served, Invocation], Start]
     own_conflicts: Callable[[Served, Invocation], Iterable[Conflict]]
+    first_prompt_tokens: int
+    """The size of its first request in an empty project."""
     least_context_tokens: int = 32768
     """Minimum useful context: the initial prompt, the tokens that the program reserves, and about 20,000 more."""
+    shorter_prompts: Mapping[str, int] = field(default_factory=dict[str, int])
+    """`first_prompt_tokens` with each argument that lowers it."""
+
+    def prompt_tokens(self, user: Invocation) -> int:
+        return min([self.first_prompt_tokens, *filter(None, map(self.shorter_prompts.get, user.arguments))])
 
     def conflicts(self, served: Served, user: Invocation) -> list[Conflict]:
         """The user's settings that select another provider or model, or route requests through a proxy."""
@@ -40,11 +50,19 @@ class CodingAgent:
 
 
 CODING_AGENTS: Mapping[str, CodingAgent] = {
-    "claude": CodingAgent("claude", "npm install -g @anthropic-ai/claude-code", claude.start, claude.conflicts, 65536),
-    "codex": CodingAgent("codex", "npm install -g @openai/codex", codex.start, codex.conflicts),
-    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", opencode.start, opencode.conflicts),
+    "claude": CodingAgent(
+        "claude",
+        "npm install -g @anthropic-ai/claude-code",
+        claude.start,
+        claude.conflicts,
+        12_000,
+        65536,
+        {"--bare": 1200},
+    ),
+    "codex": CodingAgent("codex", "npm install -g @openai/codex", codex.start, codex.conflicts, 10_000),
+    "opencode": CodingAgent("opencode", "npm install -g opencode-ai", opencode.start, opencode.conflicts, 8000),
     # pi needs 65,536 tokens, because it reserves 16,384 and never compacts the latest 20,000.
-    "pi": CodingAgent("pi", "npm install -g @earendil-works/pi-coding-agent", pi.start, pi.conflicts, 65536),
+    "pi": CodingAgent("pi", "npm install -g @earendil-works/pi-coding-agent", pi.start, pi.conflicts, 2000, 65536),
 }
 
 
@@ -74,14 +92,33 @@ def warn_of_short_context(agent: CodingAgent, url: str, api_key: str, model: str
     least = agent.least_context_tokens
     if context_tokens >= least:
         return
-    if (usable_context(url, api_key, model) or 0) >= least:
-        remedy = "Leave out --context"
-    elif better := _coding_model(url, api_key, least, instead_of=model):
-        remedy = f"{better} should fit this mesh: `meshinfer pull {better}`, then add `--model {better}`"
-    else:
-        remedy = "Free some memory or add a laptop, for a model with a longer context"
+    has_more = (usable_context(url, api_key, model) or 0) >= least
+    remedy = "leave out --context" if has_more else _other_model(agent, url, api_key, model)
     cause = f"A context of {context_tokens} tokens is too short for {agent.program}, which needs {least} for most tasks"
-    err.print(f"{cause}. {remedy}.", style="yellow", soft_wrap=True)
+    err.print(str(MeshinferError(cause, do=remedy)), style="yellow", soft_wrap=True)
+
+
+def require_able_model(agent: CodingAgent, served: Served, user: Invocation, api_key: str) -> None:
+    """Raise Refused if the model calls no tools, or if its context cannot hold the coding agent's first request."""
+    url, model, capabilities = served.address, served.model, ["tools"]
+    with suppress(MeshinferError):  # the load reports what is wrong with the model
+        capabilities = post(url, api_key, "/api/show", {"model": model})["capabilities"]
+    needed = agent.prompt_tokens(user) + _LEAST_RESPONSE_TOKENS
+    if "tools" not in capabilities:
+        what, has_more = f"{model} was not trained to call tools, without which {agent.program} cannot work", False
+    elif served.context_tokens < needed:
+        what = f"{agent.program}'s first request needs {needed} tokens, but the context has {served.context_tokens}"
+        has_more = (usable_context(url, api_key, model) or 0) >= needed
+    else:
+        return
+    remedy = "leave out --context" if has_more else _other_model(agent, url, api_key, model)
+    raise Refused(what, do=f"{remedy}; --anyway starts it as it is")
+
+
+def _other_model(agent: CodingAgent, url: str, api_key: str, model: str) -> str:
+    if better := _coding_model(url, api_key, agent.least_context_tokens, instead_of=model):
+        return f"take {better}, which should fit this mesh: `meshinfer pull {better}`, then add `--model {better}`"
+    return f"free some memory or add a laptop, for a model such as {[*_CODING_MODELS][-1]} with a long context"
 
 
 def _coding_model(url: str, api_key: str, context_tokens: int, instead_of: str = "") -> str | None:

@@ -53,6 +53,7 @@ def says_loaded(agent: ScriptedAgent, *instances: dict[str, object]) -> None:
 @pytest.mark.ci
 def test_launch_starts_the_coding_agent_with_the_loaded_model(tmp_path: Path, agent: ScriptedAgent):
     says_loaded(agent, loaded("their/model"))
+    agent.says("/instance/previews", {"previews": [{"prediction": {"ttft_seconds": 240.0}}]})
     install("claude", tmp_path)
     prompt = 'a "b" & %PATH% ^ é\nc\\'
     command = [sys.executable, "-m", "meshinfer.cli", "launch", "claude", "--api", agent.url, "--resume", "-p", prompt]
@@ -66,6 +67,7 @@ def test_launch_starts_the_coding_agent_with_the_loaded_model(tmp_path: Path, ag
     assert seen["environment"]["ANTHROPIC_MODEL"] == "their/model"
     assert seen["environment"]["CLAUDE_CODE_MAX_CONTEXT_TOKENS"] == "20000"
     assert "too short for claude" in started.stderr
+    assert "after about 4 min" in started.stderr
     assert seen["environment"]["ANTHROPIC_API_KEY"] == ""
 
 
@@ -93,6 +95,38 @@ def test_launch_refuses_before_it_loads_a_model(tmp_path: Path, agent: ScriptedA
 
     assert result.exit_code == 1
     assert "--oss in the arguments" in " ".join(result.stderr.split())
+
+
+@pytest.mark.parametrize(
+    ("capabilities", "context", "arguments", "says"),
+    [
+        (["completion"], 65536, [], "not trained to call tools, without which claude cannot work Take qwen3.5-9b"),
+        (["tools"], 8192, [], "needs 13024 tokens, but the context has 8192 Take qwen3.5-9b"),
+        (["tools"], 65536, ["--context", "8192"], "Leave out --context"),
+        (["tools"], 8192, ["--bare"], "the load"),
+        (["completion"], 8192, ["--anyway"], "the load"),
+    ],
+)
+def test_launch_loads_no_model_with_which_the_agent_cannot_work(
+    tmp_path: Path,
+    agent: ScriptedAgent,
+    monkeypatch: pytest.MonkeyPatch,
+    capabilities: list[str],
+    context: int,
+    arguments: list[str],
+    says: str,
+):
+    install("claude", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    agent.says("/instance", {"instances": []})
+    agent.says("/models", {"models": [{"model_id": "their/model", "context_length": context}]})
+    agent.says("/api/show", {"capabilities": capabilities})
+    agent.says("/topology", {"nodes": {"a": {"memory_bytes": 12 * 2**30, "leaving": False}}})
+    agent.says("/loads", {"error": {"message": "the load"}}, 409)
+
+    result = CliRunner().invoke(app, ["launch", "claude", "--api", agent.url, "--model", "their/model", *arguments])
+
+    assert says in " ".join(result.stderr.split())
 
 
 def test_connect_warns_of_settings_that_win(tmp_path: Path, agent: ScriptedAgent, monkeypatch: pytest.MonkeyPatch):
@@ -126,6 +160,8 @@ def test_codex_and_opencode_get_valid_configurations():
     provider = settings["model_providers"][settings["model_provider"]]
     assert (settings["model"], provider["base_url"]) == ("their/model", "http://127.0.0.1:1234/v1")
     assert codex.environment[provider["env_key"]] == KEY
+    assert (settings["check_for_update_on_startup"], settings["analytics"]) == (False, {"enabled": False})
+    assert opencode.environment["OPENCODE_DISABLE_MODELS_FETCH"] == "1"
     content = json.loads(opencode.environment["OPENCODE_CONFIG_CONTENT"])
     options = content["provider"]["meshinfer"]["options"]
     assert (options["baseURL"], options["apiKey"]) == ("http://127.0.0.1:1234/v1", KEY)

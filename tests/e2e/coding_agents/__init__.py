@@ -68,8 +68,7 @@ async def launch(
     home, log = project.with_name("home"), project.with_name("output")
     home.mkdir(exist_ok=True)
     environment = {"HOME": str(home), "PATH": f"{installed(agent)}:{os.environ['PATH']}", "LANG": "C.UTF-8"}
-    environment |= {"PI_OFFLINE": "1"}
-    environment |= {"OPENCODE_DISABLE_AUTOUPDATE": "1", "OPENCODE_DISABLE_MODELS_FETCH": "1", **(variables or {})}
+    environment |= variables or {}
     strays: list[bytes] = []
     settings = Settings(home=home, api_port=0)
     # A network namespace belongs to a thread, and to the sockets and processes that it makes.
