@@ -329,7 +329,7 @@ class _Trial:
                 found += [f"{node['name']} cannot open a data channel to {target}" for target in blocked]
         found = [each for each in found if each not in self._told]
         self._told.update(found)
-        return found
+        return [each.removesuffix(".") for each in found]
 
     def _plan(self, **options: Any) -> PreviewAnswer:
         """The planner's best plan with these options. Raises NoRoom with its refusal."""
