@@ -29,6 +29,7 @@ from typer.testing import CliRunner
 from meshinfer.base.build import build_version
 from meshinfer.cli.app import app
 from meshinfer.cli.bench.agent import Agent
+from meshinfer.cli.bench.placing import Need, workbench
 from meshinfer.cli.chat.repl import Conversation
 from meshinfer.cli.conversation.streaming import Dials
 from meshinfer.cli.model_files.pulling import get_model
@@ -636,6 +637,26 @@ def test_a_trial_tries_both_engines_a_split_and_a_failover(
     assert len([each for each in passed if each.startswith(("alpha: ", "beta: "))]) == 4
     assert {f"{part} across the laptops" for part in ("split", "failover")} <= {*passed}, rows
     assert not instances(mesh.url("alpha"))
+
+
+def test_a_benchmark_restores_a_replaced_and_an_evicted_model(mesh: LocalMesh, tmp_path: Path) -> None:
+    model, other = (add(mesh, language_model(tmp_path / name)) for name in ("measured", "evicted"))
+    url = mesh.url("beta")
+
+    def loaded() -> dict[str, Any]:
+        return {
+            each["model_id"]: (each["placement"]["placement_id"], "chosen_by_user" in each) for each in instances(url)
+        }
+
+    chat(mesh, model, question(4))
+    split(mesh, other)
+    wait_until(lambda: len(loaded()) == 2, SETTLE_SECONDS, "beta knows both")
+    before = loaded()
+    with workbench(Agent(url, ""), model, lambda _: None) as bench:
+        bench.ready(Need(1024, 2), None)
+        (evicted,) = (each for each in instances(url) if each["model_id"] == other)
+        HTTP.delete(f"{url}/instance/{evicted['instance_id']}", timeout=PLACE_SECONDS)
+    assert loaded() == before
 
 
 def test_a_report_and_anothers_log_have_no_secret_name_or_address(mesh: LocalMesh, tmp_path: Path) -> None:

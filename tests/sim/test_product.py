@@ -55,6 +55,9 @@ FOUND = {
         5, ((0, "batch", 1), (0, "file", 3), (2, "pry", 1), (3, "pry", 5), (9, "replace_key", 1))
     ),
     "the planner has not seen an eviction": RunScript(501741, ((3, "script", 53222), (3.25, "script", 38857))),
+    "a trial drops a stage": RunScript(
+        3, ((0, "chat", 1), (0, "long_request", 2), (8, "drop_stage", 1), (9, "drop_stage", 2))
+    ),
     "eight bits stay": RunScript(1, ((0, "short_memory", 1),)),
     "a repair undoes a move": RunScript(
         114, ((0, "faulty_gpu", 114), (0, "batch", 46452), (3, "long_request", 25179), (6, "batch", 62376))

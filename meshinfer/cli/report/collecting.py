@@ -70,7 +70,7 @@ class MeshFacts:
 def collect(
     where: tuple[str | None, Path | None, str], steps: Steps, *, bench: str | None, self_test: bool, trial: str | None
 ) -> MeshFacts:
-    """Ask the mesh, and run the checks. Raises if the agent refuses the key, or if no model is called `bench`.
+    """Ask the mesh, and run the checks. Raises if the agent refuses the key, or if a named model is unknown.
 
     `where` has the options `--api`, `--home` and `--api-key`. `trial` names a model, or is empty to leave the choice.
     """

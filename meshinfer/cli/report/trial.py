@@ -7,7 +7,7 @@
     prefix cache      a second turn against the same prompt without a cache hit
     failover          one laptop drops its stage: the response against an undisturbed one
 
-If the split fails, the parts after it use the planner's placement. A mesh of one node gets its split and its failover
+If the split fails, the parts after it use the fastest device that has passed. A mesh of one node gets its split and its failover
 from two agents in the self-test's sandbox.
 """
 
@@ -85,6 +85,7 @@ class _Response:
 def run_trial(agent: Agent, name: str, home: Path | None, tell: Callable[[str], None]) -> TrialResult:
     """Try the mesh of `agent` with the model `name`, or if that is empty, one that suits it. Call this in the main thread."""
     topology, result = get(agent.url, agent.api_key, "/topology"), TrialResult()
+    here = get(agent.url, agent.api_key, "/node_id")
     nodes = {key: node for key, node in topology["nodes"].items() if not (node.get("paused") or node["leaving"])}
     absent = dict.fromkeys(topology.get("away", {}).values(), "away")
     absent |= {node["name"]: "paused" for key, node in topology["nodes"].items() if key not in nodes}
@@ -102,7 +103,7 @@ def run_trial(agent: Agent, name: str, home: Path | None, tell: Callable[[str], 
         with guaranteed_cleanup(trial.restore):
             trial.try_mesh()
         if len(nodes) == 1:
-            trial.try_local_nodes(home, is_here=is_home_agent(agent.url, home))
+            trial.try_local_nodes(home, is_here=is_home_agent(agent.url, home) and here in nodes)
     return result
 
 
@@ -118,6 +119,8 @@ class _Trial:
         self._reference: tuple[Sequence[ScoredToken], str] | None = None
         """The first device's response to `_score`, and that device's name."""
         self._split: PlacementAnswer | None = None
+        self._working: dict[float, PlacementAnswer] = {}
+        """The placements of the devices that have passed, by the seconds that `_score` took."""
         self._told: set[str] = set()
 
     def try_mesh(self) -> None:
@@ -177,7 +180,8 @@ class _Trial:
             gpus = () if device_id == CPU_DEVICE else (DeviceLayers(device_id, placement.layer_count),)
             placement = replace(placement, seats=(replace(placement.seats[0], offload=Offload(gpus)),))
         instance = self._load(cast("PlacementAnswer", placement_to_json(placement)))
-        tokens = self._score(instance)
+        began = time.monotonic()
+        tokens, seconds = self._score(instance), time.monotonic() - began
         checked: CheckAnswer = post_and_wait(*self._agent, f"/instance/{instance['instance_id']}/check", {})
         devices = [device for node in checked["nodes"] for device in node["devices"]]
         if fault := next((each["fault"] for each in devices if each["fault"]), ""):
@@ -190,11 +194,13 @@ class _Trial:
         layers = (
             f"some layers were not checked: {gaps[0]}" if gaps else f"its layers differ from the CPU's by {worst:.1%}"
         )
-        if self._reference:
-            result, text = compared(tokens, *self._reference)
-            return result, f"{text}; {layers}"
-        self._reference = tokens, f"those of {self._part}"
-        return "not tested" if gaps else "passed", layers
+        result, text = (
+            compared(tokens, *self._reference) if self._reference else ("not tested" if gaps else "passed", "")
+        )
+        if result != "failed":
+            self._reference = self._reference or (tokens, f"those of {self._part}")
+            self._working[seconds] = instance["placement"]
+        return result, "; ".join(filter(None, (text, layers)))
 
     def _try_split(self) -> Outcome:
         nodes = list(self._nodes)
@@ -319,16 +325,17 @@ class _Trial:
         return outcomes[0]
 
     def _new_faults(self) -> list[str]:
-        """What the nodes have announced since the last failure. An error often names only its consequence."""
+        """What the nodes announce, without known faults of GPUs. An error often names only their consequence."""
         time.sleep(_NEWS_SECONDS)
         found: list[str] = []
         with suppress(MeshinferError):
             for node in (nodes := self._get("/topology")["nodes"]).values():
-                found += [f"{node['name']}: {each}" for each in (*gpu_faults(node), node["warning"]) if each]
+                faults = [f"{node['name']}: {each}" for each in gpu_faults(node)]
+                found += [each for each in faults if each not in self._told]
+                self._told.update(faults)
+                found += [f"{node['name']}: {node['warning']}"] if node["warning"] else []
                 blocked = (name_of(target, nodes) for target, link in node["links"].items() if link["blocked"])
                 found += [f"{node['name']} cannot open a data channel to {target}" for target in blocked]
-        found = [each for each in found if each not in self._told]
-        self._told.update(found)
         return [each.removesuffix(".") for each in found]
 
     def _plan(self, **options: Any) -> PreviewAnswer:
@@ -343,8 +350,8 @@ class _Trial:
         return best
 
     def _load(self, placement: PlacementAnswer | None) -> InstanceAnswer:
-        """Load a placement, or the planner's choice. Raises PeerLost if a repair has replaced it meanwhile."""
-        placement = placement or self._plan()["placement"]
+        """Load a placement, or else one that works. Raises PeerLost if a repair has replaced it meanwhile."""
+        placement = placement or (self._working[min(self._working)] if self._working else self._plan()["placement"])
         instance = self._bench.ready(_NEED, placement)
         check_undisturbed(placement or {}, [instance])
         return instance

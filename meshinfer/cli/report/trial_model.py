@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, UnknownModel
 from meshinfer.base.units import format_bytes, format_list
 from meshinfer.cli.agent_client import get
 from meshinfer.cli.agents.agent_lookup import weights_of
@@ -60,7 +60,10 @@ def _has_gpu(node: NodeAnswer) -> bool:
 
 
 def trial_model(agent: Agent, nodes: Nodes, name: str, home: Path | None) -> tuple[str, TrialRow]:
-    """Announce the trial, and pull its model. Returns the model's id, which is empty if no pull works, and a row."""
+    """Announce the trial, and pull its model. Returns the model's id, which is empty if no pull works, and a row.
+
+    Raises UnknownModel if no model is called `name`.
+    """
     held = get(agent.url, agent.api_key, "/models")["models"]
     stored = {each["model_id"]: each["file_bytes"] for each in held if "completion" in each["capabilities"]}
     stored = {each: stored[each] for each in stored.keys() - companions_among(stored)}
@@ -86,6 +89,8 @@ def trial_model(agent: Agent, nodes: Nodes, name: str, home: Path | None) -> tup
         try:
             model_id = weights_of(agent.url, agent.api_key, provide_model(model, agent.url, agent.api_key, home))
         except MeshinferError as error:
+            if name and isinstance(error, UnknownModel):
+                raise
             failures.append(f"{typed_name(model)} cannot be pulled: {error.what}")
         else:
             return model_id, TrialRow("model", "passed", "; ".join((typed_name(model_id), *failures)))

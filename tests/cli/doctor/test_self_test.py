@@ -1,5 +1,7 @@
 """`doctor --self-test`: each verdict can fail, a failed part stops no other, and the report has no secrets."""
 
+# Needs llama.cpp.
+
 import json
 import math
 import sys
@@ -28,6 +30,7 @@ from meshinfer.cli.doctor.self_test.verdicts import (
 )
 from meshinfer.system.hardware.nvidia import DEVICE_VARIABLE, Gpu, GpuChoice
 from meshinfer.system.redaction import private_texts
+from tests.engine.llama.faulty_gpu import linux_only, plug_in
 
 REQUEST = Request("greedy", (9,), 3)
 WHOLE, OTHER = SampledTokens(REQUEST, (1, 2, 3)), SampledTokens(REQUEST, (1, 5, 6))
@@ -269,6 +272,18 @@ def test_a_mac_compares_the_limits_of_command_buffers(monkeypatch, default, same
 
     assert found.state == state
     assert text in found.text
+
+
+@pytest.mark.ci
+@linux_only
+def test_each_device_of_llama_cpp_is_tested_even_without_mlx(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
+    plug_in(tmp_path, monkeypatch).write_text("wrong 0")
+    monkeypatch.setattr(parts, "choose_gpus", lambda _: 1 / 0)
+
+    found = {each.about: each for each in parts.run_self_test(lambda _: None).findings}
+
+    assert [found[about].state for about in ("device", "llama.cpp CPU", "llama.cpp Faulty0")] == ["bad", "good", "bad"]
+    assert "differ from the CPU's" in found["llama.cpp Faulty0"].text
 
 
 def test_an_engine_that_does_not_start_is_reported(monkeypatch: pytest.MonkeyPatch):
