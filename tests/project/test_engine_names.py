@@ -14,7 +14,7 @@ from meshinfer.topology.engines import PROFILES
 PACKAGE = Path(meshinfer.__file__).parent
 PLACES = {
     "the engines, and their profiles": ("engine/", "topology/engines.py"),
-    "settings": ("config.py", "cli/options.py", "api/admin/models.py", "api/admin/place_options.py"),
+    "settings": ("config.py",),
     "installation": (
         "cli/engine/",
         "cli/installed_wheels.py",
