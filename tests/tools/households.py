@@ -152,8 +152,14 @@ def _deepseek() -> ModelCard:
 
 _LLAMA = _model([_layer(8192 * (18_432 + 3 * 28_672), 2048, 32_768)] * 80, 8192, 128_256, 64, 28_672)
 HOUSEHOLDS = {
-    "Qwen3.6-35B-A3B": ([HouseholdMachine("M4 Pro", 24), HouseholdMachine("M4", 16)], _qwen(40, 2048, 16, 2, 32, 512, 256)),
-    "gpt-oss-120b": ([HouseholdMachine("M4 Max, 32 cores", 36), HouseholdMachine("RTX 3060", 64, is_mac=False)], _gpt_oss()),
+    "Qwen3.6-35B-A3B": (
+        [HouseholdMachine("M4 Pro", 24), HouseholdMachine("M4", 16)],
+        _qwen(40, 2048, 16, 2, 32, 512, 256),
+    ),
+    "gpt-oss-120b": (
+        [HouseholdMachine("M4 Max, 32 cores", 36), HouseholdMachine("RTX 3060", 64, is_mac=False)],
+        _gpt_oss(),
+    ),
     "DeepSeek-V4-Flash": ([HouseholdMachine("M4 Max", 128)] * 2, _deepseek()),
     "Qwen3.6-27B": ([HouseholdMachine("M5", 16)] * 3, _qwen(64, 5120, 24, 4, 48, 17_408)),
     "Llama-70B": ([HouseholdMachine("M4 Max, 32 cores", 36), *[HouseholdMachine("M5 Pro", 24)] * 2], _LLAMA),
