@@ -39,7 +39,7 @@ from meshinfer.machine.gpu_nodes import (
 from meshinfer.mesh.links.filler import keep_wifi_awake
 from meshinfer.mesh.mesh import Mesh
 from meshinfer.mesh.name_keeper import keep_answering
-from meshinfer.models.renewal import keep_renewed
+from meshinfer.migrations.model_cards import keep_renewed
 from meshinfer.models.transfer.process import PieceProcess
 from meshinfer.models.transfer.throttling import RightOfWay
 from meshinfer.node.dormancy import wake_for_request

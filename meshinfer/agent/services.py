@@ -21,13 +21,13 @@ from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.replication import ReplicatedRequests
 from meshinfer.jobs.storage import DurableStorage
 from meshinfer.machine.layer_checks import LayerChecks
+from meshinfer.migrations.saved_chats import make_saved_chats_private
 from meshinfer.node.cache_control import CacheControl
 from meshinfer.node.cache_upkeep import keep_cache_bounded
 from meshinfer.node.dormancy import follow_activity
 from meshinfer.node.instances import Instance
 from meshinfer.node.logs.service import MeshLogs
 from meshinfer.node.records.registry import ReplicatedRegistry
-from meshinfer.node.records.saved_chats import make_saved_chats_private
 from meshinfer.node.records.usage import MeshUsage
 from meshinfer.node.this_node import ThisNode
 from meshinfer.placement.demand import Demand

@@ -32,6 +32,7 @@ from meshinfer.base.locks import Locks
 from meshinfer.base.node_names import note_name
 from meshinfer.failover.absences import LONGEST_STALL_SECONDS, Absence, Absences, NodeAway
 from meshinfer.failover.losses import placed_model
+from meshinfer.migrations.renamed_fields import upgraded_card
 from meshinfer.node.instances import Instance
 from meshinfer.node.this_node import ThisNode
 from meshinfer.node.view_waits import wait_for_view
@@ -44,7 +45,6 @@ from meshinfer.planning.plan import Failover
 from meshinfer.system.files import read_state, write_atomically
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import Topology
-from meshinfer.topology.stored_cards import upgraded_card
 from meshinfer.wire.messages import ModelInfo
 
 log = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 state of the file     reading              writing
 ────────────────────  ───────────────────  ───────────────────────────────────────────────
 current               by SQL               one transaction
-of an older release   by SQL               a rebuild, which encrypts it (`migration`)
+of an older release   by SQL               a rebuild, which encrypts it (`migrations.plain_jobs`)
 damaged               from its raw pages   a rebuild, which replaces it
 newer, or unreadable  nothing              refused; only `erase` touches it
 """

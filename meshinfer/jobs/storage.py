@@ -17,11 +17,11 @@ from meshinfer.jobs.budgets import SenderBudgets
 from meshinfer.jobs.database import BATCHES, RESPONSES, CopyDatabase, DatabaseDamaged
 from meshinfer.jobs.disk import DiskChanges, EncryptedTable
 from meshinfer.jobs.journal import ValuePart
-from meshinfer.jobs.migration import Migration
 from meshinfer.jobs.ownership import OwnerKeys
 from meshinfer.jobs.quotas import BACKLOG_BYTES, BATCH_BYTES, BatchTable, ResponseTable
 from meshinfer.jobs.sealing import SavedState, encrypted_part
 from meshinfer.jobs.store import CopyTable, RequestCopy
+from meshinfer.migrations.plain_jobs import Migration
 from meshinfer.node.records.files import last_mesh_id
 from meshinfer.node.this_node import ThisNode
 from meshinfer.wire.warning_topics import WarningTopic

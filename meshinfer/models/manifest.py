@@ -9,13 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
 from meshinfer.base.bounds import between, sized
 from meshinfer.base.errors import CorruptModel, ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex, parse_model_id
+from meshinfer.migrations.renamed_fields import upgraded_manifest
 from meshinfer.models.formats.filenames import (
     CONFIG,
     PROJECTOR,
@@ -138,31 +139,13 @@ def decode_manifest(text: bytes, where: str) -> Manifest:
         CorruptModel: `text` is not a manifest, or its content is invalid.
     """
     try:
-        manifest = msgspec.convert(with_current_card(msgspec.json.decode(text)), Manifest)
+        manifest = msgspec.convert(upgraded_manifest(msgspec.json.decode(text)), Manifest)
         check_info(manifest.info, manifest.info.card.model_id)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError, ProtocolError) as error:
         raise CorruptModel(
             f"the manifest in {where} is damaged: {error}", do=f"delete {where} and pull the model again"
         ) from error
     return manifest
-
-
-def with_current_card(stored: Any) -> Any:
-    """Migrate the card in a parsed manifest or description of a part, in place. Validation is left to the caller.
-
-    Cards stored up to 0.9.0 have some MTP heads in `extended_mtp`, and call MLX `mlx-hybrid` for hybrid GGUF files.
-    """
-    match stored:
-        case {"info": {"card": dict(card)}}:
-            engines = card.get("engines")
-            for each in (card, *(engines if isinstance(engines, list) else ())):
-                if isinstance(each, dict) and (head := each.get("extended_mtp")):
-                    each["mtp"] = head
-                if isinstance(each, dict) and each.get("engine") == "mlx-hybrid":
-                    each["engine"] = "mlx"
-        case _:
-            pass
-    return stored
 
 
 def check_info(info: ModelInfo, model_id: ModelId) -> None:

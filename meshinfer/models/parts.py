@@ -43,6 +43,7 @@ import xxhash
 from meshinfer.base.bounds import between
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, digest_hex
+from meshinfer.migrations.renamed_fields import upgraded_manifest
 from meshinfer.models.disk import (
     ModelsDirectory,
     directory_name,
@@ -53,7 +54,7 @@ from meshinfer.models.disk import (
 )
 from meshinfer.models.divided_tensors import DividedTensor, write_range
 from meshinfer.models.formats.filenames import STORED_RANGES
-from meshinfer.models.manifest import check_info, has_gguf, with_current_card
+from meshinfer.models.manifest import check_info, has_gguf
 from meshinfer.models.pieces import (
     ENDS,
     EVERY,
@@ -119,7 +120,7 @@ def write_description(path: Path, info: ModelInfo, index: PieceIndex) -> None:
 def read_description(path: Path) -> tuple[ModelInfo, PieceIndex] | None:
     """Read a file from `write_description`. Returns None if it is missing or invalid."""
     try:
-        stored = with_current_card(decode(dict[str, Any], read_file(path), MAX_INDEX_BYTES))
+        stored = upgraded_manifest(decode(dict[str, Any], read_file(path), MAX_INDEX_BYTES))
         found = msgspec.convert(stored, _Description, builtin_types=(bytes,))
         check_info(found.info, found.info.card.model_id)
         check_index(found.index, found.info.files)

@@ -348,7 +348,7 @@ class ModelCard:
 CARD_REVISION = 3
 """Version of the model card's contents.
 
-Raise it when stored cards lack new data, and specify in `models.renewal` which cards to rebuild.
+Raise it when stored cards lack new data, and specify in `migrations.model_cards` which cards to rebuild.
 """
 STATE_ELEMENT_BYTES = 4
 """Bytes per element of a recurrent state. Linear attention and Mamba use float32 on every device.

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from meshinfer.base.ids import ModelId
+from meshinfer.migrations.model_cards import renew_all, renew_parts
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.manifest import encode_manifest
 from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import FIRST, UNUSED, needed_by_head, piece_buffer
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all, renew_parts
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import read_piece
 from meshinfer.models.transfer.exchange import pieces_of_share

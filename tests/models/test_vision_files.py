@@ -13,6 +13,7 @@ import pytest
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
+from meshinfer.migrations.model_cards import renew_all, renew_parts
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.formats.vision import vision_card
 from meshinfer.models.manifest import encode_manifest
@@ -20,7 +21,6 @@ from meshinfer.models.parts import ModelPart, PartStore
 from meshinfer.models.pieces import UNUSED, Piece, piece_buffer
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all, renew_parts
 from meshinfer.models.sources.hub_headers import describe_on_hub
 from meshinfer.models.store import ModelStore
 from meshinfer.models.stored_pieces import read_piece

@@ -26,13 +26,11 @@ PLACES = {
     ),
     "texts for users": ("cli/doctor/", "cli/commands/version.py", "models/forms.py"),
     "readers of stored data": (
+        "migrations/",
         "models/catalogue.py",
         "models/formats/",
-        "models/manifest.py",
-        "models/renewal.py",
         "models/sources/",
         "text/",
-        "topology/stored_cards.py",
     ),
 }
 """The files and folders that may name an engine, by their kind."""

@@ -12,12 +12,12 @@ from unittest.mock import patch
 import pytest
 
 from meshinfer.base.ids import ModelId
+from meshinfer.migrations.model_cards import renew_all
 from meshinfer.models import store as store_module
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.modelfile import RECIPE_FILE, STORED_KEY
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.text.model import TextModel
 from tests import slow_except

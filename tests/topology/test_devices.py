@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from meshinfer.base.errors import ProtocolError
+from meshinfer.migrations.renamed_fields import upgraded_card
 from meshinfer.topology.card import NodeCard
 from meshinfer.topology.graph import card_to_json
-from meshinfer.topology.stored_cards import upgraded_card
 from meshinfer.wire.codec import decode, encode
 from tests.tools.machine_cards import gaming_pc, macbook, with_fault, without_llama
 

@@ -54,7 +54,7 @@ NEEDS_LLAMA = "needs_llama"
 CORRECTED = "has_corrections"
 """A key of the stored tokenizer_config.json that marks the config and tokenizer as up to date.
 
-`models.corrections` skips models that have it.
+`migrations.gguf_text` skips models that have it.
 """
 
 

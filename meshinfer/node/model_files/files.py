@@ -30,7 +30,7 @@ from meshinfer.base.nurseries import alongside
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import sleep_to_tick
 from meshinfer.base.units import format_bytes, format_layers
-from meshinfer.models.corrections import correct
+from meshinfer.migrations.gguf_text import correct
 from meshinfer.models.formats.extras import require_extra
 from meshinfer.models.formats.filenames import PIECES
 from meshinfer.models.found_descriptions import FoundDescription, FoundDescriptions
@@ -342,7 +342,7 @@ class ModelFiles:
     async def text_directory(self, model_id: ModelId) -> Path:
         """The directory with the model's tokenizer, template and generation config. Raises as `path` does."""
         # Regenerate a config or tokenizer that an earlier release derived wrongly, because the start-up pass
-        # (`models.renewal`) may not have reached this model yet.
+        # (`migrations.model_cards`) may not have reached this model yet.
         if model_id not in self._corrected:
             # Ignore failures here, because the start-up pass over the stored models reports them.
             with suppress(MeshinferError, OSError):

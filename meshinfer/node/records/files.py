@@ -13,25 +13,19 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from meshinfer.base.ids import digest_hex
+from meshinfer.migrations.renamed_fields import upgraded_record
 from meshinfer.models.disk import paths_like
 from meshinfer.system.files import read_state, remove, write_atomically
 from meshinfer.wire.model_records import (
     BY_OTHER,
-    KEY_EXPIRY,
-    LAPTOP,
     OWN,
     OWNERS_SIGN_OUTS,
     PRIVATE,
     PULLED,
     SIGN_OUTS,
-    USAGE,
     ModelRecord,
-    ModelSettings,
 )
-from meshinfer.wire.record_facts import EARLIER, KeyExpiry, KeyUsage, LaptopFacts, SignedOut
 
 log = logging.getLogger(__name__)
 
@@ -47,22 +41,11 @@ _PRIVATE_PREFIX = "private-"
 def read_records(home: Path) -> list[ModelRecord]:
     """Read a home's records with blocking I/O. A damaged record is skipped, and other nodes restore it."""
     return [
-        _typed(record)
+        upgraded_record(record)
         for pattern in ("[0-9a-f]*.json", f"{_PRIVATE_PREFIX}*.json")
         for path in paths_like(home / DIRECTORY, pattern)
         if (record := read_state(path, ModelRecord, on_damage=partial(log.warning, "%s cannot be read: %s", path)))
     ]
-
-
-def _typed(record: ModelRecord) -> ModelRecord:
-    """Move the facts that releases up to 0.11.0 stored as a model's parameters to their typed field."""
-    kind = {KEY_EXPIRY: KeyExpiry, USAGE: KeyUsage, LAPTOP: LaptopFacts, SIGN_OUTS: SignedOut}.get(record.kind)
-    if record.facts or kind is None:
-        return record
-    parameters, facts = record.settings.parameters, None
-    with suppress(msgspec.ValidationError):
-        facts = msgspec.convert({"months": {EARLIER: parameters}} if kind is KeyUsage else parameters, kind)
-    return replace(record, settings=ModelSettings(), facts=facts)
 
 
 def write_records(home: Path, records: Iterable[ModelRecord], *, is_received: bool = False) -> None:

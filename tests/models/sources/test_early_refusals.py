@@ -13,7 +13,7 @@ import pytest
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine import gguf_model
 from meshinfer.engine.llama.layer_range import load_range
-from meshinfer.models.corrections import correct
+from meshinfer.migrations.gguf_text import correct
 from meshinfer.models.digests import sha256_of
 from meshinfer.models.formats.config import read_json
 from meshinfer.models.formats.filenames import GGUF_VOCABULARY, TOKENIZER

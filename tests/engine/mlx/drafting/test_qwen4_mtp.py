@@ -19,11 +19,11 @@ from mlx.utils import tree_flatten
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.mlx.drafting.mtp_layers import open_head
 from meshinfer.engine.mlx.vlm.loading import import_for
+from meshinfer.migrations.model_cards import renew_all
 from meshinfer.models.formats.filenames import MANIFEST
 from meshinfer.models.manifest import encode_manifest
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup
 from meshinfer.planning.model_card import with_draft

@@ -24,13 +24,13 @@ from meshinfer.engine.mlx.loading import describe, tensor_uses
 from meshinfer.engine.mlx.loading.loader import LoadedSeat, load_seat
 from meshinfer.engine.mlx.loading.structure import layers_of
 from meshinfer.engine.mlx.machine.platform import prepare_process
+from meshinfer.migrations.model_cards import renew_all, renew_parts
 from meshinfer.models import engine_jobs
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.formats.filenames import CONFIG
 from meshinfer.models.parts import PartStore
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all, renew_parts
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard, reads_experts_from_disk
 from meshinfer.topology.arithmetic import Arithmetic

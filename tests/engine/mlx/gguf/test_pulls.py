@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from meshinfer.base.ids import ModelId
+from meshinfer.migrations.model_cards import renew_all
 from meshinfer.models.disk import directory_name
 from meshinfer.models.formats.gguf import stored_gguf
 from meshinfer.models.formats.gguf_mlx import ARCHITECTURES
@@ -17,7 +18,6 @@ from meshinfer.models.parts import PartStore
 from meshinfer.models.pieces import bytes_in
 from meshinfer.models.progress import ProgressObserver
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import ModelCard
 from meshinfer.wire.messages import ModelInfo

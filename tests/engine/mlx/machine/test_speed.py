@@ -24,7 +24,7 @@ from meshinfer.engine.mlx.machine.memory_trial import LEFT_SHARE, STEPS, Pressur
 from meshinfer.engine.mlx.machine.platform import Platform, prepare_process, uses_gpu_path
 from meshinfer.engine.mlx.machine.random_stage import CONTEXT_TOKENS, RandomStage, random_stage, recurrent_stage
 from meshinfer.engine.mlx.machine.speed import CHUNK_LAYERS, measure_speeds
-from meshinfer.models.renewal import is_outdated
+from meshinfer.migrations.model_cards import is_outdated
 from meshinfer.topology.arithmetic import Arithmetic
 from meshinfer.topology.speed import RECURRENCES, is_plausible
 from meshinfer.wire.speed_probe import LayerShape, MeasuredKind, MemoryTrial, SpeedReport, packing_of

@@ -13,7 +13,7 @@ A missing piece index is created too, because without it other nodes can only co
 
 For the update, the engine reads the model's headers again and recomputes the digest, which must be unchanged. This runs
 in a background process. Meanwhile the model is served with its old card. A GGUF model may first need
-`models.corrections`.
+`migrations.gguf_text`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ import trio
 from meshinfer import __version__
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.ids import ModelId
-from meshinfer.models.corrections import correct
+from meshinfer.migrations.gguf_text import correct
 from meshinfer.models.engine_jobs import Describe, describe
 from meshinfer.models.formats.adapters import ADAPTER
 from meshinfer.models.formats.config import read_json

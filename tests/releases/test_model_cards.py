@@ -10,13 +10,13 @@ import pytest
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
+from meshinfer.migrations.model_cards import renew_all
 from meshinfer.models import lineage
 from meshinfer.models.formats.config import read_json, write_json
 from meshinfer.models.formats.filenames import CONFIG, MANIFEST
 from meshinfer.models.manifest import decode_manifest, encode_manifest
 from meshinfer.models.progress import ProgressObserver, Stopped
 from meshinfer.models.pull import pull
-from meshinfer.models.renewal import renew_all
 from meshinfer.models.store import ModelStore
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from tests.tools.tiny_model import describe_tiny, write_tiny_model
