@@ -1,1 +1,1 @@
-"""Engines, which compute a model's layers. Start with `interface.py`."""
+"""Engines, which compute a model's layers. Start with `interface`."""

@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.engine.interface import Sample, SampleInput, needs_history
+from meshinfer.engine.interface.sampling import Sample, SampleInput, needs_history
 from meshinfer.engine.sampling_filters import Row, latest, token_flags, weigh, with_dry_penalty
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 

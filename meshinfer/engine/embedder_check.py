@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from meshinfer.engine.interface import Embedder
+from meshinfer.engine.interface.encoders import Embedder
 from meshinfer.engine.layer_check import NOT_FINITE, Floats, report, save_reference
 from meshinfer.wire.embeddings import EmbedderInput
 from meshinfer.wire.layer_check import LM_HEAD, CheckedPart, CheckOrder, StepError

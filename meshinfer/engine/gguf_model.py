@@ -14,7 +14,7 @@ from typing import Any
 
 from meshinfer.base.errors import BadInput, CorruptModel, MissingExtra
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.engine.llama.loading import describe as llama
 from meshinfer.models.digests import digest_of
 from meshinfer.models.formats.adapters import ADAPTER

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from meshinfer.base.ids import parse_model_id
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.engine.mlx.machine.cuda import spare_the_gpu
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.models.formats.filenames import TENSOR_USES

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.base.errors import BadInput, EngineFault, MeshinferError, OutOfMemory, ProtocolError, QueueFull
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import Embedder
+from meshinfer.engine.interface.encoders import Embedder
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.connections.counters import RunnerCounters

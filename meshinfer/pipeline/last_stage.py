@@ -20,7 +20,8 @@ from numpy.typing import NDArray
 
 from meshinfer.base.errors import EngineFault, MeshinferError, OutOfMemory, ProtocolError, Refused
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import Array, Sample, SampleInput, Sampler, needs_history
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.sampling import Sample, SampleInput, Sampler, needs_history
 from meshinfer.pipeline.grammars import GrammarPrepared, Grammars, Key
 from meshinfer.pipeline.speculation.draft_acceptance import verified_samples
 from meshinfer.wire.images import with_placeholders

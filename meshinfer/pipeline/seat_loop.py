@@ -27,7 +27,7 @@ from functools import partial
 
 from meshinfer.base.errors import ProtocolError, Refused
 from meshinfer.base.threads import pause
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface.arrays import Array
 from meshinfer.pipeline.connections.all_reduce import RankExchange
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.connections.counters import RunnerCounters

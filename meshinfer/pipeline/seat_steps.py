@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface.arrays import Array
 from meshinfer.pipeline.connections.channel import Channel, send_records
 from meshinfer.pipeline.connections.counters import RunnerCounters
 from meshinfer.pipeline.connections.neighbours import Neighbours

@@ -26,7 +26,7 @@ from meshinfer.wire.prefill import ChunkComputed, ChunkStored, PackedTensor, Pre
 from meshinfer.wire.records import OpenPrefill, PromptOutline, SessionFailed
 
 if TYPE_CHECKING:
-    from meshinfer.engine.interface import LayerPrefill
+    from meshinfer.engine.interface.caches import LayerPrefill
     from meshinfer.pipeline.caching.disk_cache import DiskCache
     from meshinfer.pipeline.connections.counters import RunnerCounters
     from meshinfer.pipeline.nan_watch import NanWatch

@@ -7,7 +7,7 @@ A step is one of four kinds (`wire.steps`):
     read_from_disk    a session gets stored blocks           some stages read
     restore           a step that resumes a session          each stage computes, replays or skips
 
-An engine subclasses `PipelineStage` and adds the methods of `engine.interface.EngineStage`.
+An engine subclasses `PipelineStage` and adds the methods of `engine.interface.stage.EngineStage`.
 
 The engine may not validate its input, so this is the last check: a token id outside the vocabulary would make the
 engine read memory out of bounds. So input from another seat is compared with what this stage expects: shapes, token
@@ -23,7 +23,10 @@ from dataclasses import replace
 from typing import Any
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.engine.interface import Array, EngineChannel, EngineStage, Features, SequenceCache
+from meshinfer.engine.interface.arrays import Array, Features
+from meshinfer.engine.interface.caches import SequenceCache
+from meshinfer.engine.interface.channels import EngineChannel
+from meshinfer.engine.interface.stage import EngineStage
 from meshinfer.pipeline.caching.block_queue import BlockQueue
 from meshinfer.pipeline.caching.block_reader import BlockReader, DiskLookup
 from meshinfer.pipeline.caching.block_writer import BlockWriter

@@ -41,7 +41,7 @@ import msgspec
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.threads import exit_on_thread_resource_error, pause
 from meshinfer.engine import jobs
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.machine.other_programs import probe_loads, wait_for_calm, watching_others
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.system.hardware.cpu import cpu_timer, thread_count, usable_cores

@@ -16,7 +16,7 @@ from typing import NoReturn
 
 from meshinfer.base.errors import MeshinferError, OutOfMemory, ProtocolError
 from meshinfer.base.threads import pause
-from meshinfer.engine.interface import Engine, find_engine
+from meshinfer.engine.interface.library import Engine, find_engine
 from meshinfer.models.engine_crashes import unexpected_error
 from meshinfer.pipeline.caching.disk_cache import DiskCache
 from meshinfer.pipeline.connections.agent_connection import AgentConnection

@@ -30,7 +30,7 @@ class EngineProfile:
     title: str
     """The engine's name in texts for users."""
     code: str = ""
-    """The import path of its `engine.interface.Engine`, which only runners import."""
+    """The import path of its `engine.interface.library.Engine`, which only runners import."""
     form: str = ""
     """The file format to download for a user who has chosen this engine (`planning.files.model_form`)."""
     extra: str = ""

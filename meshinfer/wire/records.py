@@ -370,7 +370,7 @@ class EmbedBatch:
 
 @dataclass(frozen=True, slots=True)
 class BatchVectors:
-    """Embedder → origin: the result of a batch, as `engine.interface.Embedder.embed` returns it."""
+    """Embedder → origin: the result of a batch, as `engine.interface.encoders.Embedder.embed` returns it."""
 
     session_id: WireSessionId
     vectors: Annotated[bytes, sized(0, MAX_VECTOR_BYTES)]

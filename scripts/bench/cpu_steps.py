@@ -28,7 +28,7 @@ from typing import Any
 
 import numpy as np
 
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.system.hardware.cpu import PREFILL_VARIABLE
 from meshinfer.wire.records import Sampling

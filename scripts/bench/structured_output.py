@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.pipeline.grammars import GrammarPrepared, GrammarProcess
 from meshinfer.text.grammar.compiler import grammar_of

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from meshinfer.engine.cpu_sampling import LikelyTokens, RowSampler
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.wire.records import Sampling
 
 SIZE, SELECTED = 5000, 128

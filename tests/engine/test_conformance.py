@@ -19,7 +19,9 @@ import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.interface import Array, Engine, SampleInput, find_engine
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.library import Engine, find_engine
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.extras.simulator.exact_answers import exact_token
 from meshinfer.extras.simulator.exact_engine import ExactEngine
 from meshinfer.extras.simulator.first_stage import FirstStage

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.engine.interface import EngineStage
+from meshinfer.engine.interface.stage import EngineStage
 from meshinfer.engine.llama.loading.cuts import legal_cuts
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.models.formats.gguf import read_header

@@ -16,7 +16,7 @@ import pytest
 from tokenizers import Tokenizer
 
 from meshinfer.engine.gguf_model import derive_files
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.engine.llama.loading.cuts import legal_cuts
 from meshinfer.models.formats.gguf import read_header
 from meshinfer.pipeline.last_stage import LastStage

@@ -16,7 +16,7 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.pipeline.grammars import REMEMBERED_SECONDS, GrammarPrepared, GrammarProcess, were_used
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.text.grammar.compiler import grammar_of

@@ -9,7 +9,7 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.wire.records import RunnerRecord, Sampling, SessionFailed, Token
 from meshinfer.wire.steps import SampledToken, SessionStart, StepControl

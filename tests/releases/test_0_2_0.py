@@ -74,7 +74,7 @@ def test_a_program_loads_the_weights_and_then_the_tokenizer(tmp_path: Path) -> N
     program = """
 import sys
 from pathlib import Path
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 directory = Path(sys.argv[1])
 find_engine().describe(directory, "tiny", "")
 from meshinfer.engine.mlx.loading.headers import checked_weights

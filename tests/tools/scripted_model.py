@@ -20,7 +20,8 @@ from tokenizers import Tokenizer
 from meshinfer.agent.backend import AgentBackend
 from meshinfer.base.ids import ModelId, SessionId
 from meshinfer.base.units import GIB
-from meshinfer.engine.interface import Array, Sample, SampleInput
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.extras.simulator.cards import model_card
 from meshinfer.extras.simulator.cluster import Cluster
 from meshinfer.extras.simulator.engine import FakeSpeed, Step
@@ -117,7 +118,7 @@ class ScriptedModel:
     def expect(self, sampling: Sampling, indices: range, vocab_size: int) -> None: ...
 
     def sample(self, logits: Array, inputs: Sequence[SampleInput], vocab_size: int, go_on: Any = None) -> list[Sample]:
-        """Implements `engine.interface.Sampler`."""
+        """Implements `engine.interface.sampling.Sampler`."""
         del logits, vocab_size, go_on
         return [Sample(self._completions[each.sampling.seed][: each.index + 1][-1]) for each in inputs]
 

@@ -18,7 +18,7 @@ import trio
 
 from meshinfer.base.ids import NodeId
 from meshinfer.base.units import GIB
-from meshinfer.engine.interface import CacheSize
+from meshinfer.engine.interface.caches import CacheSize
 from meshinfer.extras.simulator.cards import card_with
 from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.extras.simulator.cluster import Cluster, SimNode

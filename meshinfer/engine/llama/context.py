@@ -21,7 +21,7 @@ import numpy as np
 from meshinfer.base.errors import MissingExtra
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface.arrays import Array
 from meshinfer.engine.llama.caches.state_format import State, logged_memories
 from meshinfer.engine.llama.graphs.graph_window import GraphWindow
 from meshinfer.engine.llama.layer_range import LayerRange

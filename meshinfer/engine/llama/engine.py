@@ -19,7 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
 from meshinfer.base.units import MIB
-from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
+from meshinfer.engine.interface.encoders import Embedder
+from meshinfer.engine.interface.library import ComputeDevice, Engine
+from meshinfer.engine.interface.sampling import Sampler
 from meshinfer.engine.llama.loading.cuts import layer_count
 from meshinfer.engine.llama.loading.describe import check_runs, describe
 from meshinfer.engine.llama.pending_array import LlamaSampler

@@ -1,4 +1,4 @@
-"""Prefills one sequence on some of a stage's layers (`engine.interface.LayerPrefill`).
+"""Prefills one sequence on some of a stage's layers (`engine.interface.caches.LayerPrefill`).
 
 The sequence occupies KV cells in all layers of the stage's context, but only the cells of the selected layers are
 written and read.

@@ -10,7 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.engine.cpu_sampling import LikelyTokens, RowSampler, checked_size, prepare_noise, sample_with
-from meshinfer.engine.interface import Array, Sample, SampleInput
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.engine.llama.graphs.device_logits import CANDIDATES, DeviceLogits
 from meshinfer.wire.records import Sampling
 
@@ -89,7 +90,7 @@ class PendingLogits:
 
 
 class LlamaSampler:
-    """An `engine.interface.Sampler` that does all it can before it waits for the logits."""
+    """An `engine.interface.sampling.Sampler` that does all it can before it waits for the logits."""
 
     waits_for_device = False
 

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from meshinfer.base.errors import OutOfMemory, ProtocolError
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface.arrays import Array
 from meshinfer.engine.llama.caches.state_replay import StateReplay
 from meshinfer.engine.llama.ggml import copy_of_floats, new_context
 from meshinfer.engine.llama.graphs.cpu_attention import copy_by_head, cpu_buffer_bytes

@@ -25,7 +25,8 @@ from typing import Any
 import numpy as np
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Activations, Array, CacheSize, MemoryReading
+from meshinfer.engine.interface.arrays import Activations, Array, MemoryReading
+from meshinfer.engine.interface.caches import CacheSize
 from meshinfer.engine.llama.activations import from_tensors, to_tensors
 from meshinfer.engine.llama.caches.block_codec import BlockCodec
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable, StateSnapshot

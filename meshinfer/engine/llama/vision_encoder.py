@@ -1,6 +1,6 @@
 """The vision encoder of a GGUF model: its projector, run by llama.cpp's mtmd.
 
-Implements `engine.interface.VisionEncoder`.
+Implements `engine.interface.encoders.VisionEncoder`.
 
 mtmd turns an image into *chunks*: text chunks for the marker tokens, and an image chunk for each pass of the encoder. A
 pass is a single blocking call, which takes minutes for a large image on a CPU. It therefore runs in a thread that

@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshinfer.base.errors import BadInput, MeshinferError
-from meshinfer.engine.interface import ComputeDevice, Embedder, Engine, Sampler
+from meshinfer.engine.interface.encoders import Embedder
+from meshinfer.engine.interface.library import ComputeDevice, Engine
+from meshinfer.engine.interface.sampling import Sampler
 from meshinfer.engine.mlx.machine.platform import Platform, choose_reference, prepare_process
 from meshinfer.models.formats.config import longest_context, read_json
 from meshinfer.models.formats.embedders import embedder_settings

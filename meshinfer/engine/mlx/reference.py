@@ -17,7 +17,7 @@ from mlx_lm.models.cache import make_prompt_cache
 from mlx_lm.utils import load_config, load_model
 
 from meshinfer.engine.cpu_sampling import BLOCK
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.loading.transformers5 import earlier_config
 from meshinfer.engine.mlx.machine.platform import Platform

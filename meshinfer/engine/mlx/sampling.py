@@ -19,7 +19,7 @@ import numpy as np
 from mlx_lm.sample_utils import make_logits_processors
 
 from meshinfer.engine.cpu_sampling import BLOCK, checked_size, noise_count, not_numbers, sample_rows, token_seed
-from meshinfer.engine.interface import Sample, SampleInput, needs_history
+from meshinfer.engine.interface.sampling import Sample, SampleInput, needs_history
 from meshinfer.engine.mlx.graph_sampling import random_choice, weights_of
 from meshinfer.engine.mlx.machine.platform import uses_gpu_path
 from meshinfer.engine.sampling_filters import applies_xtc, latest, token_flags, with_dry_penalty
@@ -58,7 +58,7 @@ def sample_tokens(
 
 
 class MlxSampler:
-    """`sample_tokens` as an `engine.interface.Sampler`."""
+    """`sample_tokens` as an `engine.interface.sampling.Sampler`."""
 
     sample = staticmethod(sample_tokens)
 

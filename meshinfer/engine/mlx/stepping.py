@@ -25,7 +25,8 @@ from mlx_lm.models.cache import (
 )
 
 from meshinfer.base.errors import BadInput, ProtocolError
-from meshinfer.engine.interface import CacheSize, MemoryReading
+from meshinfer.engine.interface.arrays import MemoryReading
+from meshinfer.engine.interface.caches import CacheSize
 from meshinfer.engine.mlx.caches.cache_entry import Entry, cut_entry
 from meshinfer.engine.mlx.caches.cache_parts import is_truncatable
 from meshinfer.engine.mlx.caches.kv_cache import CacheTable

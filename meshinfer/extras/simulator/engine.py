@@ -25,7 +25,8 @@ import trio
 
 from meshinfer.base.errors import OutOfMemory, PeerLost
 from meshinfer.base.ids import InstanceId, NodeId, SessionId
-from meshinfer.engine.interface import CacheSize, Sampler
+from meshinfer.engine.interface.caches import CacheSize
+from meshinfer.engine.interface.sampling import Sampler
 from meshinfer.extras.simulator.clocks import shared_time, sleep_until_shared
 from meshinfer.extras.simulator.exact_embedder import ExactEmbedder
 from meshinfer.extras.simulator.exact_images import ExactEncoder

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from meshinfer.base.errors import BadInput
 from meshinfer.base.ids import ModelId
 from meshinfer.base.units import MIB
-from meshinfer.engine.interface import MemoryReading
+from meshinfer.engine.interface.arrays import MemoryReading
 from meshinfer.extras.simulator.cards import model_card
 from meshinfer.planning.model_card import EmbedderCard, ModelCard
 from meshinfer.wire.embeddings import EmbedderInput
@@ -38,7 +38,7 @@ def exact_vectors(inputs: Iterable[EmbedderInput]) -> bytes:
 
 
 class ExactEmbedder:
-    """Implements `engine.interface.Embedder`. It calls `compute` with the inputs of each step."""
+    """Implements `engine.interface.encoders.Embedder`. It calls `compute` with the inputs of each step."""
 
     vocab_size = 1000
     max_tokens = 512

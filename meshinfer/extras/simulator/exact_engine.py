@@ -23,17 +23,10 @@ import numpy as np
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import (
-    Activations,
-    Array,
-    CacheSize,
-    DraftRequest,
-    LayerPrefill,
-    MemoryReading,
-    Sample,
-    SampleInput,
-    SerialHead,
-)
+from meshinfer.engine.interface.arrays import Activations, Array, MemoryReading
+from meshinfer.engine.interface.caches import CacheSize, LayerPrefill
+from meshinfer.engine.interface.drafting import DraftRequest, SerialHead
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.extras.simulator.exact_answers import exact_token
 from meshinfer.extras.simulator.exact_images import ExactEncoder, with_features
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens

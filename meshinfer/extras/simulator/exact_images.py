@@ -17,7 +17,7 @@ from dataclasses import replace
 import numpy as np
 
 from meshinfer.base.errors import BadInput
-from meshinfer.engine.interface import Features
+from meshinfer.engine.interface.arrays import Features
 from meshinfer.planning.model_card import TensorBytes, VisionCard
 from meshinfer.topology.engines import DEFAULT_ENGINE
 from meshinfer.wire.images import Image, ImageLayout, ImageRun, PromptImage, image_ids, place_image, run_parts

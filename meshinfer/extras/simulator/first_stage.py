@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface.arrays import Array
 from meshinfer.pipeline.scheduling.scheduler import Scheduler
 from meshinfer.pipeline.scheduling.turns import run_ahead, take_turn
 from meshinfer.pipeline.stage import PipelineStage

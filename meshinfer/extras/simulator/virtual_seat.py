@@ -15,7 +15,8 @@ from typing import Any, Self, cast
 import trio
 
 from meshinfer.base.ids import NodeId
-from meshinfer.engine.interface import Array, FrameSender
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.channels import FrameSender
 from meshinfer.extras.simulator.clocks import shared_time, sleep_until_shared
 from meshinfer.extras.simulator.exact_engine import ExactStage
 from meshinfer.extras.simulator.network import SimNetwork

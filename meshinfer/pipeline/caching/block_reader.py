@@ -15,7 +15,8 @@ from meshinfer.base.errors import MeshinferError, ProtocolError
 from meshinfer.prefix_cache.blocks import BlockName, BlockNames, KvBlock
 
 if TYPE_CHECKING:
-    from meshinfer.engine.interface import EngineStage, SequenceCache
+    from meshinfer.engine.interface.caches import SequenceCache
+    from meshinfer.engine.interface.stage import EngineStage
     from meshinfer.pipeline.caching.block_queue import BlockQueue
     from meshinfer.pipeline.caching.disk_cache import DiskCache
 

@@ -40,7 +40,7 @@ from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, BlockName, BlockNames, Payload, block_start
 
 if TYPE_CHECKING:
-    from meshinfer.engine.interface import SequenceCache
+    from meshinfer.engine.interface.caches import SequenceCache
     from meshinfer.pipeline.caching.block_queue import BlockQueue
     from meshinfer.pipeline.caching.disk_cache import DiskCache
     from meshinfer.pipeline.caching.prefix_cache import KeptCaches, Trace

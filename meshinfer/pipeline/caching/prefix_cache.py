@@ -45,7 +45,7 @@ from dataclasses import dataclass, field
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import SequenceCache, Snapshot
+from meshinfer.engine.interface.caches import SequenceCache, Snapshot
 from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.replay_log import ReplayLog
 from meshinfer.pipeline.caching.snapshots import LEAST_SHARED_TOKENS, MAIN_SNAPSHOTS, MOST_SNAPSHOTS

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from meshinfer.engine.interface import Activations
+from meshinfer.engine.interface.arrays import Activations
 from meshinfer.wire.frames import DTYPE_BYTES, Tensor, TensorSpec
 
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from meshinfer.engine.interface import CacheSize
+from meshinfer.engine.interface.caches import CacheSize
 from meshinfer.pipeline.caching.snapshots import LASTING_SNAPSHOTS
 from meshinfer.prefix_cache.blocks import BLOCK_TOKENS, block_start
 from meshinfer.topology.placement import Placement

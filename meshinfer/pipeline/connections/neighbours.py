@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import EngineChannel, EngineHop
+from meshinfer.engine.interface.channels import EngineChannel, EngineHop
 from meshinfer.pipeline.connections.all_reduce import RankExchange
 from meshinfer.pipeline.connections.channel import Channel
 from meshinfer.pipeline.connections.counters import RunnerCounters

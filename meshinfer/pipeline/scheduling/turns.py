@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from meshinfer.engine.interface import Array, EngineStage
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.stage import EngineStage
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.scheduling.actions import (
     AwaitMessage,

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import Sample
+from meshinfer.engine.interface.sampling import Sample
 from meshinfer.wire.records import DraftCounts
 
 

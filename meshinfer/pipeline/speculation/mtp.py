@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import DraftRequest, MtpHead
+from meshinfer.engine.interface.drafting import DraftRequest, MtpHead
 from meshinfer.pipeline.last_stage import LastStage
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import DraftLength

@@ -24,7 +24,8 @@ from weakref import WeakSet
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import Drafter, MtpHead, Sample, SampleInput
+from meshinfer.engine.interface.drafting import Drafter, MtpHead
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import MOST_DRAFTED, DraftLength
 from meshinfer.pipeline.speculation.draft_policy import DraftPolicy, Proposal

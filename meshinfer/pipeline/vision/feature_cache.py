@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from meshinfer.engine.interface import Features
+from meshinfer.engine.interface.arrays import Features
 from meshinfer.wire.images import ImageRun, PromptImage
 
 LEAST_BYTES = 16 * 2**20

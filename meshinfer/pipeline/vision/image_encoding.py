@@ -18,7 +18,8 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from meshinfer.base.errors import BadInput, EngineFault, MeshinferError, OutOfMemory
-from meshinfer.engine.interface import Features, VisionEncoder
+from meshinfer.engine.interface.arrays import Features
+from meshinfer.engine.interface.encoders import VisionEncoder
 from meshinfer.pipeline.connections.channel import Channel, send_record
 from meshinfer.pipeline.scheduling.waiting_sessions import ScheduledSession
 from meshinfer.pipeline.stage import PipelineStage

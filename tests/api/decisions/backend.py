@@ -11,7 +11,7 @@ from string import ascii_uppercase
 import numpy as np
 
 from meshinfer.engine.cpu_sampling import sample_rows
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.wire.requests import Generated, GenerateRequest
 from tests.tools.backend import FakeBackend
 from tests.tools.text import tiny_tokenizer

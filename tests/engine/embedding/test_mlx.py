@@ -13,7 +13,7 @@ from tokenizers import Tokenizer
 
 from meshinfer.base.errors import BadInput, CorruptModel, PeerLost
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.interface import Embedder
+from meshinfer.engine.interface.encoders import Embedder
 from meshinfer.engine.mlx.embedding import encoder
 from meshinfer.engine.mlx.embedding.batch import EmbedderBatch
 from meshinfer.engine.mlx.embedding.embedder import load_embedder

@@ -16,7 +16,8 @@ import pytest
 
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.engine.cpu_sampling import BLOCK
-from meshinfer.engine.interface import Sample, SampleInput, find_engine
+from meshinfer.engine.interface.library import find_engine
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.engine.llama.drafting import mtp_head
 from meshinfer.engine.llama.graphs.device_logits import CANDIDATES
 from meshinfer.engine.llama.library import lc

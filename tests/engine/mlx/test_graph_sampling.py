@@ -9,7 +9,7 @@ from typing import Any
 import mlx.core as mx
 import pytest
 
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.sampling import SubmittedSamples, sample_tokens
 from meshinfer.wire.records import Sampling
 from tests.engine.mlx.gpu_path_kit import on_a_cpu, path

@@ -13,7 +13,7 @@ from mlx_lm.models.cache import make_prompt_cache
 from mlx_lm.utils import load_model
 
 from meshinfer.cli.doctor.self_test.verdicts import TIE_IN_16_BITS, TIE_IN_FLOAT32
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.machine.platform import prepare_process
 from meshinfer.engine.mlx.reference import token_margins, token_seconds
 from meshinfer.engine.mlx.sampling import sample_tokens

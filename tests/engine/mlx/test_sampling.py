@@ -16,7 +16,7 @@ from mlx_lm.sample_utils import apply_min_p, apply_top_k, apply_top_p
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.engine.cpu_sampling import sample_rows, token_seed, uniform_noise
-from meshinfer.engine.interface import SampleInput, needs_history
+from meshinfer.engine.interface.sampling import SampleInput, needs_history
 from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.wire.records import LOWEST_LOGPROB, Sampling
 from tests import examples

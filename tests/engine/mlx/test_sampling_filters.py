@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshinfer.engine.interface import SampleInput, needs_history
+from meshinfer.engine.interface.sampling import SampleInput, needs_history
 from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.engine.sampling_filters import weigh, with_dry_penalty
 from meshinfer.pipeline.speculation.prompt_lookup import PromptLookup

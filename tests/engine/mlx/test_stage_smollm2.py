@@ -11,7 +11,7 @@ import pytest
 from mlx_lm.utils import load_tokenizer
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.loading.loader import load_seat
 from meshinfer.engine.mlx.sampling import sample_tokens
 from meshinfer.models.catalogue_cards import catalogue_card

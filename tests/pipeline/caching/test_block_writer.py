@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from meshinfer.engine.interface import CacheSize
+from meshinfer.engine.interface.caches import CacheSize
 from meshinfer.pipeline.caching import block_queue, rolling_snapshots
 from meshinfer.pipeline.caching.block_reader import DiskLookup
 from meshinfer.pipeline.caching.block_writer import REST_SECONDS, RETRY_SECONDS, BlockWriter

@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import SessionId
-from meshinfer.engine.interface import Activations
+from meshinfer.engine.interface.arrays import Activations
 from meshinfer.engine.mlx import stepping
 from meshinfer.engine.mlx.caches.cache_entry import Entry
 from meshinfer.extras.simulator.first_stage import FirstStage

@@ -14,7 +14,7 @@ import pytest
 
 from meshinfer.base.errors import ProtocolError
 from meshinfer.base.ids import ModelId, NodeId
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
 from meshinfer.pipeline.scheduling.pending_steps import PendingStep
 from meshinfer.pipeline.speculation.draft_length import FIRST_PAUSE_TOKENS

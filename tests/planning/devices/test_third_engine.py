@@ -9,7 +9,7 @@ import pytest
 
 from meshinfer.base.units import GIB
 from meshinfer.config import Settings
-from meshinfer.engine.interface import find_engine
+from meshinfer.engine.interface.library import find_engine
 from meshinfer.extras.simulator.cards import node_card
 from meshinfer.extras.simulator.exact_engine import ExactEngine
 from meshinfer.planning.failover.repair import repairs

@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import Array
+from meshinfer.engine.interface.arrays import Array
 from meshinfer.engine.llama.caches.state_format import State
 from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.library import failure
@@ -35,7 +35,7 @@ _MASK_BYTES = 2
 
 @dataclass(frozen=True, slots=True, weakref_slot=True, eq=False)
 class StateSnapshot:
-    """The recurrent states and sliding windows of a sequence. Implements `engine.interface.Snapshot`."""
+    """The recurrent states and sliding windows of a sequence. Implements `engine.interface.caches.Snapshot`."""
 
     length: int
     state: State
@@ -61,7 +61,7 @@ class _Parked:
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class KvSequence:
-    """The KV cache of one sequence. Implements `engine.interface.SequenceCache`."""
+    """The KV cache of one sequence. Implements `engine.interface.caches.SequenceCache`."""
 
     table: SequenceTable
     length: int = 0

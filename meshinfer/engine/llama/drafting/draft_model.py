@@ -1,4 +1,4 @@
-"""A draft model on llama.cpp, for speculative decoding (`engine.interface.Drafter`).
+"""A draft model on llama.cpp, for speculative decoding (`engine.interface.drafting.Drafter`).
 
 It drafts for one session at a time. Recurrent states and sliding windows are saved before the first draft token. After
 a rejection they are restored, and the accepted tokens run again in the next step, together with the newly sampled
@@ -14,7 +14,8 @@ import numpy as np
 
 from meshinfer.base.sequences import shared_length
 from meshinfer.engine.cpu_sampling import sample_rows
-from meshinfer.engine.interface import Array, Sample, SampleInput
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.engine.llama.caches.sequences import KvSequence, SequenceTable, StateSnapshot
 from meshinfer.engine.llama.context import Context, ContextSize
 from meshinfer.engine.llama.layer_range import LayerRange

@@ -1,4 +1,4 @@
-"""A GGUF model's multi-token prediction head on its last stage (`engine.interface.MtpHead`).
+"""A GGUF model's multi-token prediction head on its last stage (`engine.interface.drafting.MtpHead`).
 
 For each session, the head keeps the model's final hidden states of a window of the latest tokens. Entry i of the window's
 KV cache is computed from the hidden state of token i and the embedding of token i+1. Entries of draft tokens come from the
@@ -15,7 +15,9 @@ import numpy as np
 
 from meshinfer.base.sequences import shared_length
 from meshinfer.engine.cpu_sampling import draft_sample
-from meshinfer.engine.interface import Array, DraftRequest, Sample
+from meshinfer.engine.interface.arrays import Array
+from meshinfer.engine.interface.drafting import DraftRequest
+from meshinfer.engine.interface.sampling import Sample
 from meshinfer.engine.llama.drafting.mtp_context import Entries, MtpContext
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.pending_array import Floats, PendingLogits

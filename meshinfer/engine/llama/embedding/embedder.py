@@ -1,4 +1,4 @@
-"""Runs an embedding model or a reranker (`engine.interface.Embedder`). llama.cpp does pooling and projection.
+"""Runs an embedding model or a reranker (`engine.interface.encoders.Embedder`). llama.cpp does pooling and projection.
 
 Each input of a step is a separate sequence. llama.cpp accepts no token type ids, so all tokens have type 0.
 """
@@ -13,7 +13,7 @@ import numpy as np
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.ids import ModelId
 from meshinfer.engine.embedder_steps import plan_steps
-from meshinfer.engine.interface import MemoryReading
+from meshinfer.engine.interface.arrays import MemoryReading
 from meshinfer.engine.llama.embedding.embedder_card import STEP_TOKENS, graph_tokens
 from meshinfer.engine.llama.ggml import new_context
 from meshinfer.engine.llama.layer_range import LayerRange

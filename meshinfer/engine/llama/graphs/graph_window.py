@@ -1,4 +1,4 @@
-"""Narrows the graphs of a loaded model to some of its layers, for a shared prefill (`engine.interface.LayerPrefill`).
+"""Narrows the graphs of a loaded model to some of its layers, for a shared prefill (`engine.interface.caches.LayerPrefill`).
 
     earlier layers ─▶ entry ─▶ the window's layers ─▶ exit ─▶ later layers, LM head
        (dropped)        ▲                              │          (dropped)

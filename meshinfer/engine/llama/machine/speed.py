@@ -16,7 +16,7 @@ import numpy as np
 
 from meshinfer.base.errors import BadInput
 from meshinfer.engine.cpu_sampling import sample_rows
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.llama.machine.devices import has_discrete_gpu
 from meshinfer.engine.llama.machine.random_model import NARROW_WIDTH, Q8_0, TYPES, RandomModel, recurrent, transformer
 from meshinfer.engine.llama.machine.random_steps import (

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import mlx.core as mx
 
 from meshinfer.base.errors import ProtocolError
-from meshinfer.engine.interface import FrameSender
+from meshinfer.engine.interface.channels import FrameSender
 from meshinfer.engine.mlx.distributed.buffers import from_bytes, to_bytes
 from meshinfer.wire.frames import MAX_CONTROL_BYTES, Frame, FrameKind, FrameReader, TensorSpec, encode_frame
 

@@ -20,7 +20,7 @@ from mlx_lm.models.cache import BatchKVCache, KVCache
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import Sample, SampleInput
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.engine.mlx.caches.cache_parts import parts_of
 from meshinfer.engine.mlx.loading.loader import LoadedSeat
 from meshinfer.engine.mlx.machine.platform import uses_gpu_path

@@ -25,7 +25,8 @@ from mlx_lm.models.cache import trim_prompt_cache
 
 from meshinfer.base.errors import BadInput, MeshinferError
 from meshinfer.base.sequences import shared_length
-from meshinfer.engine.interface import Sample, SampleInput, SerialHead
+from meshinfer.engine.interface.drafting import SerialHead
+from meshinfer.engine.interface.sampling import Sample, SampleInput
 from meshinfer.engine.mlx.drafting.draft_model import shown_to
 from meshinfer.engine.mlx.drafting.draft_vocabulary import DraftVocabulary
 from meshinfer.engine.mlx.drafting.mtp_layers import MODEL_ERRORS, HeadLayers, ModelParts, embedding_tensors, open_head

@@ -1,4 +1,4 @@
-"""Loads an embedding model or a reranker, and computes its results (`engine.interface.Embedder`)."""
+"""Loads an embedding model or a reranker, and computes its results (`engine.interface.encoders.Embedder`)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mlx_lm.utils import _get_classes, load_model  # pyright: ignore[reportPriva
 
 from meshinfer.base.errors import BadInput, CorruptModel
 from meshinfer.engine.embedder_steps import plan_steps
-from meshinfer.engine.interface import MemoryReading
+from meshinfer.engine.interface.arrays import MemoryReading
 from meshinfer.engine.mlx.cpu.float32 import compute_in_float32
 from meshinfer.engine.mlx.embedding.batch import EmbedderBatch
 from meshinfer.engine.mlx.embedding.decoder import PooledDecoder

@@ -29,7 +29,7 @@ from mlx_lm.models import cache as caches
 from mlx_lm.models.cache import CacheList, make_prompt_cache
 
 from meshinfer.base.errors import BadInput
-from meshinfer.engine.interface import Activations
+from meshinfer.engine.interface.arrays import Activations
 from meshinfer.engine.mlx.steps.graph import LazyGraph
 from meshinfer.wire.frames import TensorSpec
 

@@ -19,7 +19,7 @@ import mlx.core as mx
 
 from meshinfer.base.errors import OutOfMemory
 from meshinfer.base.units import MIB, format_bytes
-from meshinfer.engine.interface import MemoryReading
+from meshinfer.engine.interface.arrays import MemoryReading
 from meshinfer.system.hardware.memory import resident_bytes
 
 log = logging.getLogger(__name__)

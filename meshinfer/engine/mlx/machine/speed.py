@@ -15,7 +15,7 @@ from functools import partial
 
 import mlx.core as mx
 
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.cpu.library import resumer, thread_count
 from meshinfer.engine.mlx.distributed.tensor_group import TensorGroup
 from meshinfer.engine.mlx.machine.platform import Platform

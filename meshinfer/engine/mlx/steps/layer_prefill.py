@@ -1,4 +1,4 @@
-"""Prefills one sequence on some of a stage's layers (`engine.interface.LayerPrefill`)."""
+"""Prefills one sequence on some of a stage's layers (`engine.interface.caches.LayerPrefill`)."""
 
 from __future__ import annotations
 

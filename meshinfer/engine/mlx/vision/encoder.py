@@ -1,4 +1,4 @@
-"""Implements `engine.interface.VisionEncoder` for MLX.
+"""Implements `engine.interface.encoders.VisionEncoder` for MLX.
 
 mlx-vlm is imported only when the first image layout is requested, and the vision tower is loaded only for the first
 image. The encoder therefore adds no start-up time for text-only use. If the tower's tensors are still being downloaded,
@@ -15,7 +15,7 @@ import mlx.core as mx
 
 from meshinfer.base.errors import CorruptModel
 from meshinfer.base.threads import pause
-from meshinfer.engine.interface import VisionEncoder
+from meshinfer.engine.interface.encoders import VisionEncoder
 from meshinfer.engine.mlx.loading.tensor_uses import FileTensor, PartialFiles
 from meshinfer.engine.mlx.machine.memory import reporting_out_of_memory
 from meshinfer.engine.mlx.machine.platform import Platform

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from mlx import nn
 
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.cpu.captured_graph import CapturedGraph, has_captures
 from meshinfer.engine.mlx.drafting.draft_model import DraftModel
 from meshinfer.engine.mlx.loading.loader import LoadedSeat

@@ -14,7 +14,7 @@ import mlx.core as mx
 import pytest
 
 from meshinfer.base.ids import ModelId
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.drafting import mtp_head
 from meshinfer.engine.mlx.drafting.mtp_layers import ModelParts, open_head
 from meshinfer.engine.mlx.loading.loader import open_model

@@ -17,7 +17,7 @@ import pytest
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.engine.cpu_sampling import sample_rows
-from meshinfer.engine.interface import SampleInput
+from meshinfer.engine.interface.sampling import SampleInput
 from meshinfer.engine.mlx.cpu.captured_graph import has_captures
 from meshinfer.engine.mlx.drafting.mtp_head import MlxMtpHead
 from meshinfer.engine.mlx.drafting.mtp_layers import open_head
