@@ -11,9 +11,9 @@ import math
 from dataclasses import dataclass
 
 MOST_SECONDS = 20.0
-"""The longest silence that a node can earn. It begins at the next ping, so a closed lid may be noticed after 24 s."""
+"""The upper limit of patience. Silence is timed from the next ping, up to 4 s later, so a lost node may go unnoticed for 24 s."""
 _FALSE_ALARM_SECONDS = 1.0, 10.0
-"""The silences that earn patience. Shorter ones are routine on weak Wi-Fi, and longer ones are mostly sleep."""
+"""A silence in this range raises a node's patience. Shorter ones are routine on weak Wi-Fi, and longer ones are mostly sleep."""
 _SILENCE_FACTOR = 4
 """Patience as a multiple of the silence that earned it. A node becomes suspect after half of its patience."""
 _HALVES_SECONDS = 120.0

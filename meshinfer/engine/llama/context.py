@@ -30,7 +30,8 @@ from meshinfer.engine.llama.loading.describe import card_of
 from meshinfer.engine.llama.loading.layer_shapes import has_unlike_heads
 from meshinfer.engine.llama.machine.threads import DecodeThreads
 from meshinfer.engine.llama.machine.tuning import thread_counts
-from meshinfer.engine.llama.range_context import ImageBatch, Logits, RangeContext
+from meshinfer.engine.llama.micro_batches import ImageBatch
+from meshinfer.engine.llama.range_context import Logits, RangeContext
 from meshinfer.planning.capacity.offload_memory import offload_kv_format
 from meshinfer.system.hardware.cpu import waited_seconds
 from meshinfer.system.native.c_runtime import set_variables

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 from typing import Any, Literal
 
 import numpy as np
@@ -31,16 +29,21 @@ from meshinfer.engine.llama.graphs.kept_graph import KeptGraph
 from meshinfer.engine.llama.graphs.rope_input import RopeInput, uses_mrope
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines
+from meshinfer.engine.llama.micro_batches import (
+    DividedStep,
+    ImageBatch,
+    MicroBatch,
+    image_micro_batches,
+    image_parts,
+    micro_batches,
+)
 from meshinfer.engine.llama.pending_array import BatchLogits, Floats, PendingArray, PendingLogits
 from meshinfer.engine.llama.table_prefetch import add_prefetches
 from meshinfer.engine.llama.token_batch import TokenBatch
-from meshinfer.wire.images import PromptImage, RunPart, rope_positions, run_parts
+from meshinfer.wire.images import RunPart, rope_positions
 
 Logits = Literal["last", "all", "none"]
 """For which tokens of each row the last stage returns logits."""
-
-_MicroBatch = tuple[list[int], int, int, RunPart | None]
-"""A micro-batch as (row indices, start token, end token, the span of image tokens that it lies in or None)."""
 
 _NO_SLOT = 1
 _IN_SEQUENCE_ORDER = frozenset({"deepseek4", "deepseek41"})
@@ -49,42 +52,6 @@ _IN_SEQUENCE_ORDER = frozenset({"deepseek4", "deepseek41"})
 
 class CacheFull(OutOfMemory):
     """llama.cpp found no room for a batch in its KV cache."""
-
-
-@dataclass(frozen=True, slots=True)
-class ImageBatch:
-    """The images of a step's sessions."""
-
-    by_row: Sequence[Sequence[PromptImage]]
-    features: Mapping[bytes, Floats]
-    """Encoded features by image digest. Only the first stage reads them."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Step:
-    """The arguments of `RangeContext.run`, checked."""
-
-    sequences: Sequence[int]
-    positions: Sequence[int]
-    ids: list[list[int]]
-    hidden: Floats | None
-    images: ImageBatch | None
-    counts: Sequence[int]
-    kept: int
-    """How many of each row's last tokens have a result."""
-    micro_batches: list[_MicroBatch]
-
-    @property
-    def places(self) -> list[int]:
-        """Each row's place in the only micro-batch."""
-        chosen = self.micro_batches[0][0]
-        return sorted(range(len(chosen)), key=chosen.__getitem__)
-
-    def ends(self, micro_batch: _MicroBatch) -> dict[int, int]:
-        """The end of each row's tokens in a micro-batch. Rows that have only padding there are left out."""
-        chosen, begin, end, _ = micro_batch
-        counts = self.counts
-        return {row: min(end, counts[row]) if counts else end for row in chosen if not counts or counts[row] > begin}
 
 
 class RangeContext:
@@ -332,10 +299,12 @@ class RangeContext:
         logits: Logits,
         images: ImageBatch | None,
         counts: Sequence[int],
-    ) -> _Step:
+    ) -> DividedStep:
         layers, (rows, length) = self._layers, tokens.shape
         ids: list[list[int]] = tokens.tolist()
-        parts = self._image_parts(images, positions, ids) if images else []
+        if images and not self._takes_images:
+            raise ProtocolError("a session with images", expected="none in a placement without a vision encoder")
+        parts = image_parts(images, positions, ids, self._most_tokens) if images else []
         if min(map(min, ids)) < 0 or max(map(max, ids)) >= self._vocab_size:
             raise ProtocolError("a token id outside the vocabulary", expected=f"one below {self._vocab_size}")
         expected = None if layers.is_first else (rows, length, self._input_width)
@@ -343,14 +312,16 @@ class RangeContext:
             raise ProtocolError(f"hidden states of shape {shape}", expected=str(expected))
         kept = {"last": 1, "all": length, "none": 0}[logits] if layers.is_last else length
         most = self._most_logit_rows if layers.is_last and logits == "all" else self._most_tokens
+        if length == 1:
+            most = min(most, layers.max_decode_rows or most)
         batches = (
-            self._image_micro_batches(parts, positions, length)
+            image_micro_batches(parts, positions, length, self._most_tokens)
             if any(parts)
-            else self._micro_batches(sequences, length, most)
+            else micro_batches(sequences, length, most, takes_any_order=self._takes_any_order)
         )
-        return _Step(sequences, positions, ids, hidden, images, counts, kept, list(batches))
+        return DividedStep(sequences, positions, ids, hidden, images, counts, kept, list(batches))
 
-    def _fill(self, step: _Step, micro_batch: _MicroBatch) -> None:
+    def _fill(self, step: DividedStep, micro_batch: MicroBatch) -> None:
         """Write a micro-batch's inputs."""
         begin, ends, images = micro_batch[1], step.ends(micro_batch), step.images
         first_kept = max(begin, len(step.ids[0]) - step.kept)
@@ -368,7 +339,7 @@ class RangeContext:
             )
             self._rope.feed([each for span in spans for each in rope_positions(*span)])
 
-    def _submit_lazily(self, step: _Step) -> Array:
+    def _submit_lazily(self, step: DividedStep) -> Array:
         """Submit the only micro-batch of a step, which has been filled."""
         self._submit(self._batch.fields)
         layers, rows, size, places = self._layers, len(step.sequences), self._batch.size, step.places
@@ -393,56 +364,13 @@ class RangeContext:
             if (array := reference()) is not None:
                 array.keep()
 
-    def _fetch(self, step: _Step) -> Floats:
+    def _fetch(self, step: DividedStep) -> Floats:
         self._read(step, step.micro_batches[0], result := self._new_result(step))
         return result
 
     def _wait_for(self, batch: int) -> None:
         assert batch == self._batches, "a later batch has overwritten these logits"
         self.wait()
-
-    def _micro_batches(self, sequences: Sequence[int], length: int, most_tokens: int) -> Iterator[_MicroBatch]:
-        """Split a step into micro-batches that llama.cpp computes with one graph each, without reordering rows."""
-        if length == 1:
-            most_tokens = min(most_tokens, self._layers.max_decode_rows or most_tokens)
-        groups: list[list[int]] = []
-        for row in sorted(range(len(sequences)), key=sequences.__getitem__):
-            fits = groups and (len(groups[-1]) + 1) * length <= most_tokens
-            if fits and (self._takes_any_order or sequences[groups[-1][-1]] + 1 == sequences[row]):
-                groups[-1].append(row)
-            else:
-                groups.append([row])
-        for group in groups:
-            for begin in range(0, length, most_tokens):
-                yield group, begin, min(begin + most_tokens, length), None
-
-    def _image_parts(self, images: ImageBatch, positions: Sequence[int], ids: list[list[int]]) -> list[list[RunPart]]:
-        """Return the spans of image tokens in each row, and replace their ids in `ids` with placeholder tokens."""
-        if not self._takes_images:
-            raise ProtocolError("a session with images", expected="none in a placement without a vision encoder")
-        found: list[list[RunPart]] = []
-        for own, position, row in zip(images.by_row, positions, ids, strict=True):
-            found.append(list(run_parts(own, position, len(row))))
-            for part in found[-1]:
-                run, first = part.run, part.position - position
-                if run.is_bidirectional and not run.tokens - part.skipped == part.count <= self._most_tokens:
-                    raise ProtocolError(
-                        f"a step with {part.count} of an image's {run.tokens} bidirectional tokens",
-                        expected=f"all of them, and at most {self._most_tokens}",
-                    )
-                row[first : first + part.count] = [run.token_id] * part.count
-        return found
-
-    def _image_micro_batches(
-        self, parts: Sequence[Sequence[RunPart]], positions: Sequence[int], length: int
-    ) -> Iterator[_MicroBatch]:
-        """Yield single-row micro-batches of either text or an image: not all architectures can mix the two."""
-        for row, (own, position) in enumerate(zip(parts, positions, strict=True)):
-            starts = {part.position - position: part for part in own}
-            edges = sorted({0, length, *starts, *(start + part.count for start, part in starts.items())})
-            for first, last in pairwise(edges):
-                for begin in range(first, last, self._most_tokens):
-                    yield [row], begin, min(begin + self._most_tokens, last), starts.get(first)
 
     def _submit_image(self, part: RunPart, position: int, images: ImageBatch) -> None:
         """Submit the batch that begins at `position` from image features instead of token ids.
@@ -486,10 +414,10 @@ class RangeContext:
         if self._cut and not (self._window and self._window.has_exit):
             self._cut.check(self._batch.size)
 
-    def _new_result(self, step: _Step) -> Floats:
+    def _new_result(self, step: DividedStep) -> Floats:
         return (np.zeros if step.counts else np.empty)((len(step.ids), step.kept, self._result_width), np.float32)
 
-    def _read(self, step: _Step, micro_batch: _MicroBatch, result: Floats) -> None:
+    def _read(self, step: DividedStep, micro_batch: MicroBatch, result: Floats) -> None:
         """Wait for a micro-batch, and copy its hidden states or logits into the step's `result`."""
         self.wait()
         unkept, ends, first = len(step.ids[0]) - step.kept, step.ends(micro_batch), 0

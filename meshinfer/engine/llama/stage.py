@@ -36,8 +36,8 @@ from meshinfer.engine.llama.drafting.draft_model import LlamaDraftModel
 from meshinfer.engine.llama.drafting.mtp_head import LlamaMtpHead
 from meshinfer.engine.llama.layer_prefill import LlamaLayerPrefill
 from meshinfer.engine.llama.layer_range import LayerRange
+from meshinfer.engine.llama.micro_batches import ImageBatch
 from meshinfer.engine.llama.pending_array import LlamaSampler
-from meshinfer.engine.llama.range_context import ImageBatch
 from meshinfer.engine.llama.vision_encoder import MtmdEncoder
 from meshinfer.models.formats.projector import Projector
 from meshinfer.pipeline.scheduling.scheduler import max_step_tokens

@@ -14,7 +14,7 @@ LAG_SECONDS = 3.0
 
 At most this much work is lost if a helper fails.
 """
-MOST_LAG_SECONDS = 3.0
+DROP_HELPER_SECONDS = 3.0
 """How far a shared prefill may lag behind what the decode node would achieve alone before a helper node is dropped.
 
 A lower value would drop helpers during brief Wi-Fi stalls.
@@ -131,7 +131,7 @@ class PrefillFlow:
 
     @property
     def _allowed_lag_seconds(self) -> float:
-        return MOST_LAG_SECONDS + 2 * self._alone_chunk_seconds + 3 * self._plan.snapshot_seconds
+        return DROP_HELPER_SECONDS + 2 * self._alone_chunk_seconds + 3 * self._plan.snapshot_seconds
 
     def _snapshot_use(self, end: int, now: float) -> SnapshotUse:
         if self._snapshots is None:

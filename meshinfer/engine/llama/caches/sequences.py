@@ -26,7 +26,8 @@ from meshinfer.engine.interface.arrays import Array
 from meshinfer.engine.llama.caches.state_format import State
 from meshinfer.engine.llama.context import Context
 from meshinfer.engine.llama.library import failure
-from meshinfer.engine.llama.range_context import ImageBatch, Logits
+from meshinfer.engine.llama.micro_batches import ImageBatch
+from meshinfer.engine.llama.range_context import Logits
 from meshinfer.planning.model_card import MTP_SESSIONS, RECORDED_TOKENS
 from meshinfer.system.hardware.memory import available_bytes
 

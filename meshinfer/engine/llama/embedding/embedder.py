@@ -19,7 +19,7 @@ from meshinfer.engine.llama.ggml import new_context
 from meshinfer.engine.llama.layer_range import LayerRange
 from meshinfer.engine.llama.library import check_results, decode_error, failure, lc, logged_lines
 from meshinfer.engine.llama.loading.describe import card_of
-from meshinfer.engine.llama.range_context import TokenBatch
+from meshinfer.engine.llama.token_batch import TokenBatch
 from meshinfer.models.formats.gguf_architectures import Pooling, gguf_pooling
 from meshinfer.system.hardware.cpu import thread_count
 from meshinfer.system.hardware.memory import resident_bytes
