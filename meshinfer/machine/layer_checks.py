@@ -321,7 +321,8 @@ class LayerChecks:
             )
             await self._this_node.in_thread(partial(self.ports.verdicts.keep, verdict))
             await self._publish()
-        return verdict
+            return verdict
+        raise AssertionError("nothing cancels this scope")
 
     async def _may_have_run(self, placement: Placement) -> bool:
         """Whether this node may already have computed some of the model's KV cache.

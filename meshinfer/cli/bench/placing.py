@@ -35,8 +35,9 @@ REPORT_SECONDS = 7.0
 _POLL_SECONDS = 0.2
 _ID = re.compile(r"[0-9a-f]{6,32}")
 """Matches a placement id or a prefix of one."""
-_OPTIONS = {"context": "context_tokens", "engine": "forced_engine", "experts_on_disk": "allows_disk_experts"}
-_OPTIONS |= {name: name for name in ("model_id", "concurrency", "max_concurrency", "kv_cache", "activations")}
+_OPTIONS = {"context": "context_tokens", "engine": "forced_engine", "experts_on_disk": "allows_disk_experts"} | {
+    name: name for name in ("model_id", "concurrency", "max_concurrency", "kv_cache", "activations")
+}
 """The options of a load, with the fields of a placement that record them."""
 
 

@@ -19,7 +19,7 @@ _LIMITS = frozenset({"memory", "busy", "pinned", "engine", "model", "cut", "cont
 """The reasons of errors that show a limit of the laptops or the model, and no fault."""
 
 Result = Literal["passed", "failed", "not tested"]
-Outcome = tuple[Result, str]
+PartResult = tuple[Result, str]
 ScoredToken = tuple[str, Mapping[str, float]]
 """A token, with the log-probabilities of the likeliest tokens in its place."""
 
@@ -33,13 +33,13 @@ class TrialRow:
     text: str
 
 
-def outcome_of(error: Exception) -> Outcome:
+def outcome_of(error: Exception) -> PartResult:
     if not isinstance(error, MeshinferError):
         return "failed", f"{type(error).__name__}: {error}"
     return "not tested" if isinstance(error, Refused) or error.reason in _LIMITS else "failed", error.what
 
 
-def compared(found: Sequence[ScoredToken], expected: Sequence[ScoredToken], source: str) -> Outcome:
+def compared(found: Sequence[ScoredToken], expected: Sequence[ScoredToken], source: str) -> PartResult:
     """Compare two responses, up to and including their first different token. `source` names the second.
 
     Correct responses may part at a near tie, but their probabilities agree there too.

@@ -42,7 +42,7 @@ from meshinfer.cli.doctor.self_test.parts import PART_SECONDS
 from meshinfer.cli.doctor.self_test.sandbox import Sandbox, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import check_undisturbed, judge_speed
 from meshinfer.cli.output.mesh_texts import gpu_faults, name_of, route
-from meshinfer.cli.report.outcomes import Outcome, ScoredToken, TrialRow, compared, outcome_of
+from meshinfer.cli.report.outcomes import PartResult, ScoredToken, TrialRow, compared, outcome_of
 from meshinfer.cli.report.trial_model import trial_model
 from meshinfer.system.signals import guaranteed_cleanup
 from meshinfer.topology.devices import CPU_DEVICE
@@ -144,7 +144,7 @@ class _Trial:
     def try_local_nodes(self, home: Path | None, *, is_here: bool) -> None:
         self._result.rows.append(TrialRow("split and failover across laptops", "not tested", "there is only one"))
 
-        def split() -> Outcome:
+        def split() -> PartResult:
             self._start_local_nodes(home)
             return self._try_split()
 
@@ -159,7 +159,7 @@ class _Trial:
 
     # --- parts ----------------------------------------------------------------------------------
 
-    def _devices(self) -> Iterator[tuple[bool, str, Callable[[], Outcome]]]:
+    def _devices(self) -> Iterator[tuple[bool, str, Callable[[], PartResult]]]:
         """For each engine on each device: whether that is a CPU, the part's name, and its work."""
         for node_id, node in self._nodes.items():
             for engine in node.get("engines", ()):
@@ -171,7 +171,7 @@ class _Trial:
                     is_cpu = (device_id or device).startswith(CPU_DEVICE)
                     yield is_cpu, part, partial(self._try_device, node_id, engine, device_id)
 
-    def _try_device(self, node_id: str, engine: str, device_id: str) -> Outcome:
+    def _try_device(self, node_id: str, engine: str, device_id: str) -> PartResult:
         plan = self._plan(nodes=[node_id], engine=engine, prompt_tokens=64, output_tokens=8)
         if plan["prediction"] and (seconds := plan["prediction"]["request_seconds"]) > PART_SECONDS / 2:
             return "not tested", f"a short response would take {format_seconds(seconds)}; try a smaller model"
@@ -202,7 +202,7 @@ class _Trial:
             self._working[seconds] = instance["placement"]
         return result, "; ".join(filter(None, (text, layers)))
 
-    def _try_split(self) -> Outcome:
+    def _try_split(self) -> PartResult:
         nodes = list(self._nodes)
         layers = (self._plan(nodes=nodes)["placement"] or {}).get("layer_count", 0)
         cuts = [layers * index // len(nodes) for index in range(len(nodes) + 1)]
@@ -219,7 +219,7 @@ class _Trial:
         self._split = None if result == "failed" else instance["placement"]
         return result, f"{where}: {text}"
 
-    def _measure(self) -> Outcome:
+    def _measure(self) -> PartResult:
         instance, deadline = self._load(self._split), time.monotonic() + PROBE_SECONDS
         while (
             not predicted(self._bench.agent, instance["placement"], *DEFAULT_POINTS)[1] and time.monotonic() < deadline
@@ -234,7 +234,7 @@ class _Trial:
         sums = (f"{name} {1000 * sum(each[key] for each in steps['stages']):.1f} ms" for name, key in parts.items())
         return "passed", f"{self._where(instance)}: {format_list(sums)} for each token"
 
-    def _judge_speed(self, metric: str) -> Outcome:
+    def _judge_speed(self, metric: str) -> PartResult:
         assert self._result.speed is not None
         [point], nodes = self._result.speed.points, self._get("/topology")["nodes"].values()
         found = judge_speed(metric, point.measured[metric], None, point.predicted.get(metric))
@@ -246,7 +246,7 @@ class _Trial:
             return "not tested", f"{found.text}, but other programs use the processor of {format_list(busy)}"
         return "failed", found.text
 
-    def _try_drafts(self) -> Outcome:
+    def _try_drafts(self) -> PartResult:
         run = compare_decoding(self._bench, self._load(self._split)["placement"], {"edit": PROMPTS["edit"]}, 64, 1)
         [each] = run.prompts
         if not each.proposed:
@@ -257,7 +257,7 @@ class _Trial:
             return "passed", f"{text}, with the same text"
         return "not tested", f"{text}; the text differs, for which a near tie may be the cause"
 
-    def _try_cache(self) -> Outcome:
+    def _try_cache(self) -> PartResult:
         instance, salt = self._load(self._split), secrets.token_hex(8)
         prompt = post(*self._agent, "/tokenize", {"model": self._model, "prompt": PROMPTS["edit"]})["tokens"]
         self._complete(prompt[:-16], 1, cache_salt=salt)
@@ -270,7 +270,7 @@ class _Trial:
         times = f"first token in {format_seconds(hit.seconds[0])} instead of {format_seconds(miss.seconds[0])}"
         return result, f"{hit.cached_tokens} of {len(prompt)} tokens cached, {times}; {text}"
 
-    def _try_failover(self) -> Outcome:
+    def _try_failover(self) -> PartResult:
         if self._split is None:
             return "not tested", "it needs a working split"
         instance, here = self._load(self._split), self._get("/node_id")
@@ -311,11 +311,11 @@ class _Trial:
         self._box.require_attempt()
         self._on_progress(f"{self._part}: {step}")
 
-    def _attempt(self, part: str, work: Callable[[], Outcome]) -> None:
+    def _attempt(self, part: str, work: Callable[[], PartResult]) -> None:
         self._result.rows.append(TrialRow(part, *self._outcome(part, work)))
 
-    def _outcome(self, part: str, work: Callable[[], Outcome]) -> Outcome:
-        self._part, outcomes = part, list[Outcome]()
+    def _outcome(self, part: str, work: Callable[[], PartResult]) -> PartResult:
+        self._part, outcomes = part, list[PartResult]()
         self._on_progress(f"{part} …")
         try:
             self._box.attempt(lambda: outcomes.append(work()), self._part_seconds)

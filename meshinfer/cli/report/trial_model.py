@@ -21,7 +21,7 @@ from meshinfer.models.catalogue import ALL_KNOWN, FORMS, SMOLLM2_ID, companions_
 from meshinfer.models.sources.quantisations import typed_name
 from meshinfer.system.terminal import is_terminal
 from meshinfer.topology.devices import CPU_DEVICE
-from meshinfer.topology.engines import LLAMA_ENGINE
+from meshinfer.topology.engines import DEFAULT_ENGINE
 
 if TYPE_CHECKING:
     from meshinfer.api.admin.schemas import NodeAnswer, Nodes
@@ -39,9 +39,9 @@ def candidates(nodes: Nodes, stored: Mapping[str, int]) -> dict[str, int]:
     def fits(size_bytes: int) -> bool:
         return all(estimated_fit(size_bytes, {"": ("", _room_bytes(node))})[0] for node in nodes.values())
 
-    has_llama = any(LLAMA_ENGINE in node.get("engines", ()) for node in nodes.values())
+    takes_gguf = any(each != DEFAULT_ENGINE for node in nodes.values() for each in node.get("engines", ()))
     aliases = (_FOR_GPUS, _FOR_CPUS) if all(map(_has_gpu, nodes.values())) else (_FOR_CPUS,)
-    forms = [FORMS[alias][has_llama] for alias in aliases]
+    forms = [FORMS[alias][takes_gguf] for alias in aliases]
     at_hand = [each for each in stored if stored[each] <= 2 * FORMS[_FOR_GPUS][0].size_bytes and fits(stored[each])]
     found: dict[str, int] = dict([(each.model_id, each.size_bytes) for each in forms if fits(each.size_bytes)][:1])
     if at_hand:

@@ -94,7 +94,7 @@ def unknown_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_an_unknown_account_is_refused_on_every_route_of_the_owner(tmp_path: Path) -> None:
     async with running(tmp_path) as server, httpx.AsyncClient(base_url=server.url) as client:
         for name in (name for name, role in ACCESS.items() if role is ApiRole.OWNER):
-            response = await client.request(*re.sub(r"{.*}", "unknown", name).split())
+            response = await client.request(*re.sub(r"{.*?}", "unknown", name).split())
             assert (response.status_code, "meshinfer page" in response.text) == (403, True), name
         dials = Dials(server.url, "", ASK["model"], None, None, None)
         await trio.to_thread.run_sync(partial(preload, dials, is_optional=True))  # as a chat in a terminal begins

@@ -11,6 +11,7 @@ import trio
 
 from meshinfer.agent.services import Services
 from meshinfer.base.ids import NodeId
+from meshinfer.base.timeouts import Timeouts
 from meshinfer.config import Settings
 from meshinfer.extras.simulator.cluster import WORKLOAD, Cluster
 from meshinfer.extras.simulator.network import SimNetwork
@@ -67,6 +68,7 @@ async def test_estimated_links_of_candidates_are_measured(tmp_path: Path) -> Non
         topology=lambda: topology,
         doubtful=frozenset,
         out_of_reach=frozenset,
+        timeouts=Timeouts(),
         is_resuming=lambda: False,
         want_links=asked.update,
         mesh_ids=tuple,
