@@ -28,9 +28,10 @@ _SLOWEST_BYTES_PER_SECOND = 500_000
 # would give it a TCP reset instead of the error response.
 DRAIN_SECONDS = 10.0
 
-# Bodies above either limit are parsed in a thread. Parsing 10,000 values blocks the event loop for 1 to 2 ms.
-SMALL_BYTES = 256 * 1024
-FEW_VALUES = 10_000
+# Bodies above either limit are parsed in a thread. That is ten times slower, so the limits admit a conversation of 200,000
+# tokens, which blocks the event loop for about 5 ms.
+SMALL_BYTES = MIB
+FEW_VALUES = 40_000
 # Large bodies are parsed one at a time, because each parsing thread delays the event loop by a few milliseconds.
 _large_bodies = KeyTurns()
 
@@ -59,7 +60,8 @@ async def read_json_object(request: Request, limit_bytes: int) -> dict[str, Any]
     await account.reserve(values * _VALUE_BYTES)
     codec = json.detect_encoding(data)  # Windows editors write a byte order mark, and PowerShell writes UTF-16
     try:
-        if codec != "utf-8" or len(data) > SMALL_BYTES or values > FEW_VALUES or _SURROGATE.search(data):
+        is_small = len(data) <= SMALL_BYTES and values + data.count(b"[") + data.count(b"{") <= FEW_VALUES
+        if codec != "utf-8" or not is_small or _SURROGATE.search(data):
             async with _large_bodies.turn(account.client_key_id):
                 if codec != "utf-8":
                     data = await trio.to_thread.run_sync(_as_utf8, data, codec)

@@ -42,6 +42,8 @@ another 40 ms.
 
 _SPACE = re.compile(rb"[ \t\n\r]*+")
 _SIMPLE = re.compile(rb"-?[0-9][0-9.eE+-]*+|true|false|null")
+# Token ids are parsed in runs, because 100,000 single ones would delay the first token by 0.3 s.
+_INTEGERS = re.compile(rb"(?: ?+(?:0|[1-9][0-9]{0,9}+),){1,4096}+")
 # `_TEXT` matches up to about 256 KiB of a JSON string, without splitting a character, escape or surrogate pair.
 _HEX = "[0-9a-fA-F]"
 _TEXT = re.compile(
@@ -140,9 +142,19 @@ class _Parser:
             case "{":
                 return self._object(depth)
             case "[":
-                return [self._value(depth + 1) for _ in self._entries("]")]
+                return self._list(depth)
             case _:
                 return self._simple()
+
+    def _list(self, depth: int) -> list[Any]:
+        values: list[Any] = []
+        for _ in self._entries("]"):
+            if (run := _INTEGERS.match(self._source, self._at)) and depth < MAX_DEPTH:
+                integers = from_json(b"[%b]" % run[0][:-1])
+                self._at, self._values = run.end(), self._values + len(integers)
+                values += integers
+            values.append(self._value(depth + 1))
+        return values
 
     def _simple(self) -> Any:
         match = _SIMPLE.match(self._source, self._at)

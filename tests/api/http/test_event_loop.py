@@ -26,8 +26,13 @@ def _request(content: bytes) -> Request:
 
 @pytest.mark.parametrize(
     ("value", "is_beside"),
-    [({"a": "b"}, False), ({"a": "x" * 200_000}, False), ({"a": "x" * 300_000}, True), ({"a": [0] * 20_000}, True)],
-    ids=["short", "a text", "a long text", "many values"],
+    [
+        ({"a": "x" * 900_000}, False),
+        ({"a": "x" * 1_100_000}, True),
+        ({"a": [0] * 50_000}, True),
+        ({"a": [[]] * 25_000}, True),
+    ],
+    ids=["a text", "a long text", "many values", "many lists"],
 )
 async def test_large_bodies_are_parsed_in_a_thread(monkeypatch: pytest.MonkeyPatch, value: Any, is_beside: bool):
     threads: list[int] = []
@@ -37,7 +42,7 @@ async def test_large_bodies_are_parsed_in_a_thread(monkeypatch: pytest.MonkeyPat
         return from_json(data)
 
     monkeypatch.setattr(body, "parse_in_steps", parse)
-    assert await body.read_json_object(_request(json.dumps(value).encode()), 10**6) == value
+    assert await body.read_json_object(_request(json.dumps(value).encode()), 10**7) == value
     assert len(threads) == is_beside
     assert threading.get_ident() not in threads
 

@@ -38,6 +38,13 @@ def test_long_texts_are_read_and_written_in_pieces(text: str):
         assert parse_in_steps(json.dumps({"a": [text]}, ensure_ascii=ascii_only).encode()) == {"a": [text]}
 
 
+def test_token_ids_are_read_in_runs(monkeypatch: pytest.MonkeyPatch):
+    ids, calls = list(range(10_000)), list[bytes]()
+    monkeypatch.setattr(large_json, "from_json", lambda data, **_: calls.append(data) or from_json(data))
+    assert parse_in_steps(json.dumps(ids).encode()) == ids
+    assert len(calls) < 10
+
+
 def _read(parse: Any, data: bytes) -> Any:
     try:
         return parse(data)
@@ -48,6 +55,9 @@ def _read(parse: Any, data: bytes) -> Any:
 @given(data=st.text(alphabet='[]{}":,\\u0dD8e1-.+ \ntruefalsn', max_size=12).map(str.encode) | st.binary(max_size=6))
 @example(b"[1,]")
 @example(b"01")
+@example(b"[1, 2,]")
+@example(b"[1,02,3]")
+@example(b"[1,2.5,3,-4,5e1,6]")
 @example(b"-")
 @example(b"1.")
 @example(b"[" * 300 + b"]" * 300)
