@@ -13,7 +13,7 @@ if sys.version_info < (3, 14):  # noqa: UP036 - after `git pull`, a clone still 
     sys.exit("meshinfer needs Python 3.15 or 3.14. Run ./scripts/install in its clone.")
 
 __all__ = ["Completion", "MeshinferError", "ModelPlan", "Node", "PlannedLayers", "start_node"]
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 
 def __getattr__(name: str) -> object:

@@ -19,8 +19,7 @@ from meshinfer.base.errors import ProtocolError
 PROTOCOL_VERSION = 4
 """The version of all messages between nodes. The handshake refuses any other, so a mesh speaks exactly one.
 
-It rises once in a release that changes a message or its meaning. Releases up to 0.9.0 speak version 1, 0.10.0 speaks 2,
-and 0.11.0 speaks 3.
+It rises once in a release that changes a message or its meaning.
 """
 
 MAX_MESSAGE_BYTES = 256 * 1024
