@@ -275,6 +275,7 @@ def test_a_mac_compares_the_limits_of_command_buffers(monkeypatch, default, same
 
 
 @pytest.mark.ci
+@pytest.mark.every_commit
 @linux_only
 def test_each_device_of_llama_cpp_is_tested_even_without_mlx(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     plug_in(tmp_path, monkeypatch).write_text("wrong 0")

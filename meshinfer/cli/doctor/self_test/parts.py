@@ -72,6 +72,7 @@ from meshinfer.system.processes import module_command
 from meshinfer.system.redaction import private_texts
 from meshinfer.system.signals import kill_trees
 from meshinfer.topology.devices import EngineDevice
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.wire.found_devices import FoundDevice
 
 MODEL = "self-test"
@@ -225,12 +226,12 @@ class SelfTest:
 
     def _list_llama_devices(self) -> None:
         if LLAMA in installed_extras():
-            found = msgspec.convert(self._box.run_job("llama.cpp", engine_command("devices")), list[FoundDevice])
+            found = msgspec.convert(self._run_llama("devices"), list[FoundDevice])
             self._llama_devices = choose_devices(found, DeviceRules(uses_gpus=CPU not in self._gpus))
 
     def _try_llama(self, device: EngineDevice) -> None:
         self._box.use_device("")  # as when the devices were listed
-        self._box.run_job("llama.cpp", engine_command("trial", device.device_id))
+        self._run_llama("trial", device.device_id)
         result = "gives finite logits" if device.is_cpu else "gives the CPU's logits"
         text = f"{device.name} ({device.backend}) {result} for two tiny models"
         self.findings.append(Finding(f"llama.cpp {device.device_id}", text))
@@ -359,6 +360,9 @@ class SelfTest:
             # This prompt is shorter, so that its row in the batch is padded.
             Request("batched seeded", self._prompt(longest - 19, 4), count, seed=2),
         ]
+
+    def _run_llama(self, *arguments: str) -> Any:
+        return self._box.run_job("llama.cpp", engine_command(*arguments, "--engine", LLAMA_ENGINE))
 
     def _ask_mlx_lm(self, question: dict[str, Any]) -> list[list[float]]:
         file = self._box.directory / "question.json"
