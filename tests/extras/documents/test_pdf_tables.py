@@ -369,6 +369,21 @@ UNCLEAR = {
     "a name in two parts": cells([("Shop", "Sales", "made"), *(row[:2] for row in SHOPS[1:])], (50, 150, 191)),
     "a row of words above the values": cells([SHOPS[0], ("Plan", "none", "none"), *SHOPS[1:]]),
     "clipped cell": cells(DONORS, (50, 120)) + levels(45, 245, *range(615, 716, 20)) + uprights(615, 715, 45, 118, 245),
+    "close neighbours below a ruled header": cells(
+        [("Item", "Count", "Unit", "Sum"), ("Tea", "", "", "9"), ("Rice", "", "", "7"), ("Milk", "2", "", "4")]
+    )
+    + cells([("100", "kg"), ("250", "g")], (223, 247), (680, 660))
+    + levels(45, 445, *range(635, 716, 20))
+    + uprights(695, 715, 145, 245, 345)
+    + uprights(635, 715, 45, 445),
+    "a tall cell and no header": cells([("A remark", "1", "2"), ("", "3", "4"), ("", "5", "6")])
+    + levels(45, 345, 715, 655)
+    + levels(145, 345, 695, 675)
+    + uprights(655, 715, 45, 145, 245, 345),
+    "a row below a merged name": cells([("Key", "Use"), *[("a", "b", "c")] * 2, ("End", "x", "Last")])
+    + levels(45, 345, *range(635, 716, 20))
+    + uprights(635, 715, 45, 145, 345)
+    + uprights(635, 695, 245),
     "one value beside two lines": cells(
         [("Name", "Phone", "Room"), ("Anna", "496", "12"), ("Roth", "497"), ("Ben", "222", "14"), ("Cleo", "333", "15")]
     )

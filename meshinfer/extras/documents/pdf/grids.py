@@ -185,19 +185,25 @@ class _Grid:
         body: list[list[str]] = []
         for band, row in [*bands.items()][depth:]:
             texts = [self._body_text(row.get(column), band, column) for column in self._columns]
+            spans = any(len(self._spanned(cell)) > 1 for cell in row.values() if cell is not row.get(self._columns[0]))
+            if spans and not any(_divides(rule, band, self._frame) for rule in self._frame.uprights):
+                return None  # in a band without rules, close neighbours look like one merged cell
             if not self._may_be_several(row):
                 body.append(texts)
             elif lines := self._plain_lines(row):
                 body += ([self._text(cell) if cell else "" for cell in line] for line in lines)
             else:
                 return None
-        if not depth:
-            return [[""] * len(self._columns), *body] if len(body) > 1 or self._goes_on else None
+        if not depth:  # a tall cell may be the text beside a drawing
+            is_plain = len(body) > 1 and not any(map(self._is_tall, rows[0].values()))
+            return [[""] * len(self._columns), *body] if is_plain or self._goes_on else None
         header = self._header(rows[:depth])
         # Repeated names belong to groups that are named outside the frame.
         names = [name for name, _ in groupby(header) if name[:1].isalpha()]
         has_lists = any(sum(is_value(self._text(line)) for line in cell.lines) > 1 for cell in rows[0].values())
         if len(names) >= 2 * len(set(names)) > 0 or has_lists or not (body or self._goes_on):
+            return None
+        if depth > 1 and self._header([rows[depth - 1]]) in body:  # the header's last band may be a row
             return None
         if len(body) > 1 and _may_be_rest(body[0], body[1:]):  # below a header that each page repeats
             return None
