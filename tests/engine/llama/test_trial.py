@@ -25,6 +25,12 @@ def fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.ci
+@pytest.mark.usefixtures("fault")
+def test_a_sound_gpu_passes_with_a_vocabulary_that_ends_within_a_block():
+    assert not trio.run(run_trial, "llama", GPU)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("kind", "reason"), [("wrong 0", "differ from the CPU's"), ("nan 1", "NaN"), ("logged 1", "command buffer")]
 )

@@ -24,8 +24,8 @@ from meshinfer.topology.placement import DeviceLayers, Offload
 from meshinfer.wire.speed_probe import LayerShape
 
 _SHAPE, _LAYERS = LayerShape(256, 512, heads=4, kv_heads=2), 2
-_VOCABULARY = 20_480
-"""GPUs select among fewer logits with other kernels than among those of a real model."""
+_VOCABULARY = 80 * BLOCK + BLOCK // 2
+"""GPUs select among fewer logits with other kernels. As in Qwen3, the half block exposes a wrong stride between rows."""
 
 
 def try_device(device_id: str) -> None:
@@ -64,7 +64,7 @@ def _checked(result: PendingLogits | NDArray[np.float32]) -> NDArray[np.float32]
             if not (
                 is_top
                 and is_right
-                and np.array_equal(found.maxima, row.reshape(-1, BLOCK).max(axis=1))
+                and np.array_equal(found.maxima, row[: len(row) // BLOCK * BLOCK].reshape(-1, BLOCK).max(axis=1))
                 and np.array_equal(found.logits, row[ids])
             ):
                 raise EngineFault("it selects wrong tokens")
