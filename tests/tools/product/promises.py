@@ -32,6 +32,7 @@ from meshinfer.base.units import GIB
 from meshinfer.extras.simulator.clocks import shared_time
 from meshinfer.extras.simulator.guarantees import TYPED, agreement_violations, trace_violations
 from meshinfer.extras.simulator.witness import read_node
+from meshinfer.jobs.ledger import ARRIVAL_SECONDS
 from tests.tools.product.history import RECOVERY_SECONDS, ModelDemand, RunHistory, StoredObject
 from tests.tools.product.laptops import STORE_BYTES, HouseholdLaptop, HttpReply
 from tests.tools.stored_copies import has_rows, unused_parts
@@ -256,7 +257,8 @@ async def check_objects(history: RunHistory) -> None:
         else:
             _check_response(history, stored, reply.json)
     for laptop in history.household.members:
-        await trio.sleep(1 if unused_parts(laptop.node.home) else 0)  # a copy may just be arriving
+        for seconds in (1, 2 * ARRIVAL_SECONDS):  # a copy may just be arriving, or its sender may have given it up
+            await trio.sleep(seconds if unused_parts(laptop.node.home) else 0)
         history.require(not unused_parts(laptop.node.home), "deletion", f"{laptop.name} keeps parts of nothing")
         for stored in gone:
             is_kept = has_rows(laptop.node.home, stored.secret)
