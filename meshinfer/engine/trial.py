@@ -1,4 +1,7 @@
-"""Step sizes and result check shared by the MLX and llama.cpp trials of a device."""
+"""Step sizes and result check shared by the MLX and llama.cpp trials of a device.
+
+A driver can list a GPU on which the engine's build cannot compute, so each GPU is tried before its first use.
+"""
 
 from __future__ import annotations
 

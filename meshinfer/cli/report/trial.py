@@ -7,8 +7,8 @@
     prefix cache      a second turn against the same prompt without a cache hit
     failover          one laptop drops its stage: the response against an undisturbed one
 
-If the split fails, the parts after it use the fastest device that has passed. A mesh of one node gets its split and its failover
-from two agents in the self-test's sandbox.
+If the split fails, the parts after it use the fastest device that has passed. A mesh of one node gets its split and
+its failover from two agents in the self-test's sandbox.
 """
 
 from __future__ import annotations
@@ -192,7 +192,9 @@ class _Trial:
             return "failed", crash
         worst = max((error for part in parts for error in part["errors"].values()), default=0.0)
         layers = (
-            f"some layers were not checked: {gaps[0]}" if gaps else f"its layers differ from the CPU's by {worst:.1%}"
+            f"some layers were not checked: {gaps[0]}"
+            if gaps
+            else f"its layers differ from plain CPU code by {worst:.1%}"
         )
         result, text = (
             compared(tokens, *self._reference) if self._reference else ("not tested" if gaps else "passed", "")
