@@ -7,7 +7,7 @@ import platform
 
 import trio
 
-from meshinfer.agent.pausing import Pausing
+from meshinfer.agent.pausing import GOSSIP_SECONDS, Pausing
 from meshinfer.base.errors import Refused
 from meshinfer.base.ids import InstanceId, NodeId, digest_hex
 from meshinfer.machine.installed_engines import INSTALLED
@@ -56,13 +56,17 @@ class TrialCalls:
             raise Refused(f"{node.own_card().name} is paused, or has no layers of this model", do="name another laptop")
         dropped, watch = held[0].placement, node.mesh.changes()
         log.info("a trial drops this laptop's layers of %s", dropped.model_id)
+        has_moved = False
         with self._pausing.seeming_paused(), trio.move_on_after(AWAY_SECONDS):
             self._runners.fail_seats(lambda placement, _: placement == dropped, "a trial has dropped it")
             while instance := node.instance(instance_id):
-                if instance.state == "ready" and node.node_id not in instance.placement.node_ids:
-                    return encode(DropReply(has_moved=True))
+                if has_moved := instance.state == "ready" and node.node_id not in instance.placement.node_ids:
+                    break
                 await watch.changed()
-        return encode(DropReply(has_moved=False))
+        await trio.sleep(
+            GOSSIP_SECONDS
+        )  # the trial restores placements next, so the planner must know that this node is back
+        return encode(DropReply(has_moved))
 
 
 def _versions(engines: tuple[str, ...]) -> SoftwareVersions:

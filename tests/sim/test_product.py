@@ -58,6 +58,9 @@ FOUND = {
     "a trial drops a stage": RunScript(
         3, ((0, "chat", 1), (0, "long_request", 2), (8, "drop_stage", 1), (9, "drop_stage", 2))
     ),
+    "a dropped stage's node is back before it replies": RunScript(
+        628115054, ((0, "long_request", 15964), (3, "drop_stage", 36770), (18.25, "drop_stage", 58090))
+    ),
     "eight bits stay": RunScript(1, ((0, "short_memory", 1),)),
     "a repair undoes a move": RunScript(
         114, ((0, "faulty_gpu", 114), (0, "batch", 46452), (3, "long_request", 25179), (6, "batch", 62376))

@@ -47,6 +47,7 @@ _PREVIEW_KEYS = frozenset(
         "on_disk",
         "replace",
         "remember",
+        "chosen_by_user",
     )
 )
 
@@ -110,6 +111,8 @@ class WithPlacement(TypedDict):
     placement: Placement
     replace: NotRequired[bool]
     remember: NotRequired[bool]
+    chosen_by_user: NotRequired[bool]
+    """False lets the planner move this placement like one of its own."""
 
 
 class AwaitedInstance(TypedDict):
@@ -158,7 +161,7 @@ class PlaceParser:
             unknown = sorted(body.keys() - _PREVIEW_KEYS) if "placement" in body else []
             if unknown:
                 raise BadParameter(unknown[0], f"unknown field '{unknown[0]}'", do="post a preview, or its placement")
-            for flag in ("replace", "remember") if "placement" in body else ():
+            for flag in ("replace", "remember", "chosen_by_user") if "placement" in body else ():
                 if not isinstance(body.get(flag, False), bool):
                     raise BadParameter(flag, what_is(flag, body[flag]), expected="true or false")
             placement = placement_from_json(body.get("placement", body))
@@ -166,7 +169,8 @@ class PlaceParser:
                 raise BadParameter("kv_cache", "'kv_cache' differs from the placement", do="set it in the placement")
             await self._check_draft(placement.model_id, placement.draft)
             workload, replaces = workload_of(placement), body.get("replace", False)
-            return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=True)]
+            is_fixed = body.get("chosen_by_user") is not False
+            return [Place(placement.model_id, workload, Constraints(), placement, replaces=replaces, is_fixed=is_fixed)]
         options = parse_options(body)
         for name in (options.model_id, options.draft):
             await take_found_model(self._backend, name)

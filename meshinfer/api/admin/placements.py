@@ -23,7 +23,7 @@ _OFFLOAD_KEYS = frozenset(Offload.__dataclass_fields__)
 def placement_to_json(placement: Placement) -> dict[str, Any]:
     is_automatic, placement = placement.auto_draft is not None, placement.as_run
     fields = placement.to_json() | ({"auto_draft": True} if is_automatic else {})
-    fields.pop("is_fixed", None)  # redundant, because POST /instance always sets this flag
+    fields.pop("is_fixed", None)  # redundant, because POST /instance sets this flag
     fields.pop("snapshots", None)  # derived from the free memory when the placement is posted
     fields.pop("needed_tokens", None)  # derived from the requests that the instance serves
     if not placement.mtp:

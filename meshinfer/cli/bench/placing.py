@@ -13,13 +13,12 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.base.units import format_bytes
-from meshinfer.cli.agent_client import delete, get, given, instances_of
+from meshinfer.cli.agent_client import delete, get, instances_of
 from meshinfer.cli.agents.instances import has_engine, is_same_placement, load_model, wait_ready
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.points import Point
@@ -35,10 +34,6 @@ REPORT_SECONDS = 7.0
 _POLL_SECONDS = 0.2
 _ID = re.compile(r"[0-9a-f]{6,32}")
 """Matches a placement id or a prefix of one."""
-_OPTIONS = {"context": "context_tokens", "engine": "forced_engine", "experts_on_disk": "allows_disk_experts"} | {
-    name: name for name in ("model_id", "concurrency", "max_concurrency", "kv_cache", "activations")
-}
-"""The options of a load, with the fields of a placement that record them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,13 +155,8 @@ class Workbench:
                     self._place_again(instance, replaces=False)
 
     def _place_again(self, instance: InstanceAnswer, *, replaces: bool) -> None:
-        load = partial(load_model, self.agent.url, self.agent.api_key, instance["model_id"], tell=self.tell)
-        placement = instance["placement"]
-        load({"placement": placement, "replace": replaces})
-        if not instance.get("chosen_by_user"):  # a posted placement counts as chosen, until the planner replaces it
-            options = {option: placement.get(name) for option, name in _OPTIONS.items()}
-            draft = None if placement.get("auto_draft") else placement.get("draft")
-            load(given(**options, draft=draft, replace=True))
+        body = {"placement": instance["placement"], "replace": replaces, "chosen_by_user": "chosen_by_user" in instance}
+        load_model(self.agent.url, self.agent.api_key, instance["model_id"], body, self.tell)
 
     def _instances(self) -> list[InstanceAnswer]:
         found = get(self.agent.url, self.agent.api_key, "/instance")["instances"]
