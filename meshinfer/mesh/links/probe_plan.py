@@ -88,7 +88,12 @@ def candidate_hosts(addresses: Iterable[str], connected_host: str | None, own_ad
     known = [connected_host] if connected_host else []
     near = sorted(hosts, key=lambda host: nearness(format_address(host, 1), own))
     reachable = (host for host in near if nearness(format_address(host, 1), own)[0] < 2)
-    return [host for host in dict.fromkeys([*known, *reachable]) if ":" not in host][:MAX_PATHS]
+    found = [host for host in dict.fromkeys([*known, *reachable]) if ":" not in host]
+    if any(host.startswith("127.") for host in found):
+        # This machine's other addresses are no faster than loopback, and their channels break when an adapter goes away.
+        own_hosts = {address.rpartition(":")[0] for address in own}
+        found = [host for host in found if host.startswith("127.") or host not in own_hosts]
+    return found[:MAX_PATHS]
 
 
 def is_idle(card: NodeCard) -> bool:

@@ -133,6 +133,14 @@ def test_candidates_are_near_ipv4_hosts_and_the_connected_one():
     assert candidate_hosts(["127.0.0.1:1"], None, ["127.0.0.1:2"]) == ["127.0.0.1"]
 
 
+def test_nodes_of_one_machine_use_only_loopback() -> None:
+    own, wifi = ["10.0.0.1:2", "127.0.0.1:2"], "10.0.0.1"
+    assert candidate_hosts([f"{wifi}:1"], "127.0.0.1", own[:1]) == ["127.0.0.1"]
+    assert candidate_hosts([f"{wifi}:1", "127.0.0.1:1"], wifi, own) == ["127.0.0.1"]
+    assert candidate_hosts([f"{wifi}:1"], wifi, own[:1]) == [wifi], "it may not listen on loopback"
+    assert candidate_hosts(["10.0.0.2:1"], "127.0.0.1", own) == ["127.0.0.1", "10.0.0.2"], "a tunnel to another machine"
+
+
 @given(st.lists(st.text(max_size=30), max_size=40), st.one_of(st.none(), st.just("10.1.1.1")))
 def test_the_number_of_candidates_is_bounded(addresses, connected):
     hosts = candidate_hosts(addresses, connected, ["10.1.1.2:1"])
