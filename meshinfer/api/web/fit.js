@@ -2,13 +2,14 @@
 // speed. If the model does not fit, the preview shows the planner's reasons and figures.
 
 import { call } from "./api.js";
-import { bytes, count, listed, seconds, shortModel, speed } from "./format.js";
+import { bytes, count, engineTitle, listed, seconds, shortModel, speed } from "./format.js";
 import { html, said, useEffect, useRef, useState } from "./html.js";
 import { chosenOptions, chosenSplit, Engines, Layers, layoutOf, Pool, splitFields } from "./layers.js";
 import { nameFurtherNodes, nodeName, planningFacts, useLive } from "./live.js";
 import { ADD_NODE, Problem, useAction } from "./problem.js";
 import { Advice, Assume } from "./what_if.js";
 
+const DEFAULT_ENGINE = "mlx"; // every node has it
 const CONTEXTS = [512, 1024, 2048, 4096, 8192, 16384, 32768, 65536, 131072];
 
 const given = (fields) => Object.fromEntries(Object.entries(fields).filter(([, value]) => value));
@@ -56,7 +57,7 @@ export function Fit({ model, onDone, canLoad = true }) {
     return isUsable ? { ...chosen, ...Object.fromEntries(usable.map((id) => [id, chosen[id] ?? 0])) } : null;
   });
   useChange([...usable].sort().join(), () => setSplit(null));
-  const hasLlama = Object.values(nodes).some((node) => node.engines?.includes("llama"));
+  const engines = [...new Set([DEFAULT_ENGINE, ...Object.values(nodes).flatMap((node) => node.engines ?? [])])];
   const [answer, setAnswer] = useState({});
   const [shape, setShape] = useState(loaded?.chosen_by_user && !split ? null : ""); // empty for the best plan, null for the loaded one
   const [attempt, setAttempt] = useState(0);
@@ -108,12 +109,11 @@ export function Fit({ model, onDone, canLoad = true }) {
           ${[...new Set([...CONTEXTS, reserved ?? CONTEXTS[0]])].sort((one, other) => one - other).map((one) => html`<option value=${one}>${count(one, "token")}</option>`)}
         </select>
       </label>`}
-      ${hasLlama &&
+      ${engines.length > 1 &&
       html`<label>Engine
         <select value=${engine} onChange=${(event) => setEngine(event.target.value)}>
           <option value="">automatic</option>
-          <option value="mlx">MLX</option>
-          <option value="llama">llama.cpp</option>
+          ${engines.map((name) => html`<option value=${name}>${engineTitle(name)}</option>`)}
         </select>
       </label>`}
       ${(onDisk || refusals[0]?.fits_from_disk) &&
@@ -196,7 +196,8 @@ function predictedSpeed({ placement, prediction }) {
 
 /** A label suffix that distinguishes placements on the same nodes: parallelism, engine and encryption. */
 function how({ sharding, instance_meta: channel, seats }) {
-  const engine = seats.some((seat) => seat.engine === "llama") ? ", with llama.cpp" : "";
+  const others = new Set(seats.map((seat) => seat.engine).filter((name) => name && name !== DEFAULT_ENGINE));
+  const engine = others.size ? `, with ${listed([...others].map(engineTitle))}` : "";
   const shared = { Tensor: ", all share every layer", Hybrid: ", some share layers" }[sharding] ?? "";
   return `${shared}${engine}${channel === "Libp2p" ? "" : ", not encrypted"}`;
 }

@@ -65,6 +65,11 @@ export function shortModel(id) {
   return id.slice(id.lastIndexOf("/") + 1);
 }
 
+/** The name of an engine as its makers write it. */
+export function engineTitle(name) {
+  return { mlx: "MLX", llama: "llama.cpp" }[name] ?? name;
+}
+
 /** A half-open range of layers as "0–17". */
 export function layerSpan({ start, end }) {
   return end > start + 1 ? `${start}–${end - 1}` : `${start}`;

@@ -1,6 +1,6 @@
 // Preact with templates instead of JSX. Values in a template become text nodes or properties, never HTML.
 
-import { dayAndTime } from "./format.js";
+import { dayAndTime, engineTitle } from "./format.js";
 import htm from "./vendor/htm.js";
 import { useLayoutEffect, useRef, useState } from "./vendor/hooks.js";
 import { h } from "./vendor/preact.js";
@@ -56,7 +56,7 @@ const WORDING = [
   [/--layers/g, "your split"],
   [/--experts-on-disk/g, "experts on the disk"],
   [/Leave out --engine|Load it without --engine/g, "Set the engine to automatic"],
-  [/--engine (mlx|llama)/g, (_, engine) => `the engine ${engine === "mlx" ? "MLX" : "llama.cpp"}`],
+  [/--engine (mlx|llama)/g, (_, engine) => `the engine ${engineTitle(engine)}`],
   [/ or --engine(?! auto)/g, " or engine"],
   // Whole words only: models have names such as `llama-epoch-3`.
   [/(?<!\S)instance [0-9a-f]{16}(?: epoch \d+)?/g, "the model"],
