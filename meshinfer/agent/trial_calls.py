@@ -31,20 +31,22 @@ class TrialCalls:
 
     def __init__(self, this_node: ThisNode, runners: SeatRunners, pausing: Pausing) -> None:
         self._node, self._runners, self._pausing = this_node, runners, pausing
-        this_node.transport.serve(VERSIONS, self._on_versions)
-        this_node.transport.serve(DROP_STAGE, self._on_drop)
+        self._handlers = {VERSIONS: self._on_versions, DROP_STAGE: self._on_drop}
+        for method, handler in self._handlers.items():
+            this_node.transport.serve(method, handler)
 
     async def versions(self, node_id: NodeId) -> SoftwareVersions:
-        if node_id == self._node.node_id:
-            return decode(SoftwareVersions, await self._on_versions(node_id, b""))
-        return decode(SoftwareVersions, await self._node.mesh.call(node_id, VERSIONS, b"", _CALL_SECONDS))
+        return decode(SoftwareVersions, await self._call(node_id, VERSIONS, b"", _CALL_SECONDS))
 
     async def drop_stage(self, instance_id: InstanceId, node_id: NodeId) -> DropReply:
         """Have an instance lose a node. Returns when the node takes layers again."""
         request, seconds = encode(DropRequest(instance_id)), AWAY_SECONDS + _CALL_SECONDS
+        return decode(DropReply, await self._call(node_id, DROP_STAGE, request, seconds))
+
+    async def _call(self, node_id: NodeId, method: str, request: bytes, seconds: float) -> bytes:
         if node_id == self._node.node_id:
-            return decode(DropReply, await self._on_drop(node_id, request))
-        return decode(DropReply, await self._node.mesh.call(node_id, DROP_STAGE, request, seconds))
+            return await self._handlers[method](node_id, request)
+        return await self._node.mesh.call(node_id, method, request, seconds)
 
     async def _on_versions(self, _caller: NodeId, _payload: bytes) -> bytes:
         engines = self._node.own_card().engines
@@ -63,9 +65,8 @@ class TrialCalls:
                 if has_moved := instance.state == "ready" and node.node_id not in instance.placement.node_ids:
                     break
                 await watch.changed()
-        await trio.sleep(
-            GOSSIP_SECONDS
-        )  # the trial restores placements next, so the planner must know that this node is back
+        # The trial restores placements next, so the planner must know that this node is back.
+        await trio.sleep(GOSSIP_SECONDS)
         return encode(DropReply(has_moved))
 
 

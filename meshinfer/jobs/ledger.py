@@ -85,9 +85,8 @@ class CopyLedger:
         self.store.add(copy)
         self._choose_backup(copy, view)
         for follower in copy.followers.values():
-            follower.is_in_sync = (
-                header.unread_seconds > 0
-            )  # a client gets a running request's id only once it is replicated
+            # A client gets a running request's id only once the request is replicated.
+            follower.is_in_sync = header.unread_seconds > 0
         self.effects.append("copies")
         return copy
 

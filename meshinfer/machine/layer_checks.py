@@ -276,7 +276,8 @@ class LayerChecks:
             result = await self._compare(device, replace(order, passed=passed), placement, seconds)
             if result.is_final and not result.fault:
                 self._finished.add((device, placement.model_digest, order))
-            verdict = await self._record(device, order, placement, result, has_delayed_load=delays_load)
+            await self._record(device, order, placement, result, has_delayed_load=delays_load)
+            verdict = await self._verdict(device, placement)
             if not (verdict.fault or _layers_of(placement, order) <= {*verdict.passed}):
                 small = replace(order, chunk_tokens=_SMALL_TOKENS, slots=1, passed=verdict.passed)
                 result = await self._compare(device, small, placement, seconds / 2)
@@ -301,9 +302,8 @@ class LayerChecks:
         result: DeviceCheck,
         *,
         has_delayed_load: bool = False,
-    ) -> ModelVerdict:
-        # Shield this from cancellation: a fault fails the seat, which cancels the task that runs this code.
-        with trio.CancelScope(shield=True):
+    ) -> None:
+        with trio.CancelScope(shield=True):  # a fault fails the seat, which cancels the task that runs this code
             before = await self._verdict(device, placement)
             tried = {*before.tried, *result.passed}
             # If a GPU check after the load lacked memory, its layers count as untested. The check is then repeated
@@ -321,8 +321,6 @@ class LayerChecks:
             )
             await self._this_node.in_thread(partial(self.ports.verdicts.keep, verdict))
             await self._publish()
-            return verdict
-        raise AssertionError("nothing cancels this scope")
 
     async def _may_have_run(self, placement: Placement) -> bool:
         """Whether this node may already have computed some of the model's KV cache.

@@ -40,7 +40,7 @@ def outcome_of(error: Exception) -> PartResult:
 
 
 def compared(found: Sequence[ScoredToken], expected: Sequence[ScoredToken], source: str) -> PartResult:
-    """Compare two responses, up to and including their first different token. `source` names the second.
+    """Compare two responses, up to and including their first different token. `source` describes the second.
 
     Correct responses may part at a near tie, but their probabilities agree there too.
     """
@@ -53,7 +53,7 @@ def compared(found: Sequence[ScoredToken], expected: Sequence[ScoredToken], sour
         if len(found) != len(expected) or not found:
             return "failed", f"the response has {len(found)} tokens instead of {len(expected)}"
     worst = max(differences)
-    text = f"the log-probabilities of {len(differences)} tokens differ from {source} by up to {worst:.2f}"
+    text = f"the log-probabilities of {len(differences)} tokens differ from those {source} by up to {worst:.2f}"
     return ("passed", text) if worst <= TOLERANCE else ("failed", f"wrong results: {text}; {TOLERANCE:g} is accepted")
 
 

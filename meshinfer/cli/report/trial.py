@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, cast
 from meshinfer.api.admin.placements import placement_from_json, placement_to_json
 from meshinfer.base.errors import MeshinferError, NoRoom
 from meshinfer.base.units import format_list, format_seconds
-from meshinfer.cli.agent_client import events_in, get, instances_of, open_stream, post, post_and_wait
+from meshinfer.cli.agent_client import get, instances_of, post, post_and_wait
 from meshinfer.cli.agents.agent_lookup import store_of
 from meshinfer.cli.bench.agent import Agent
 from meshinfer.cli.bench.measuring import Measurement, predicted
@@ -43,6 +43,7 @@ from meshinfer.cli.doctor.self_test.sandbox import Sandbox, sandbox
 from meshinfer.cli.doctor.self_test.verdicts import check_undisturbed, judge_speed
 from meshinfer.cli.output.mesh_texts import gpu_faults, name_of, route
 from meshinfer.cli.report.outcomes import PartResult, ScoredToken, TrialRow, compared, outcome_of
+from meshinfer.cli.report.scored_completion import ScoredResponse, complete
 from meshinfer.cli.report.trial_model import trial_model
 from meshinfer.system.signals import guaranteed_cleanup
 from meshinfer.topology.devices import CPU_DEVICE
@@ -72,14 +73,6 @@ _BUSY_LOAD = 0.25
 class TrialResult:
     rows: list[TrialRow] = field(default_factory=list[TrialRow])
     speed: Report | None = None
-
-
-@dataclass
-class _Response:
-    tokens: list[ScoredToken] = field(default_factory=list[ScoredToken])
-    seconds: list[float] = field(default_factory=list[float])
-    """When each piece of text arrived, since the request."""
-    cached_tokens: int = 0
 
 
 def run_trial(agent: Agent, name: str, home: Path | None, tell: Callable[[str], None]) -> TrialResult:
@@ -200,7 +193,7 @@ class _Trial:
             compared(tokens, *self._reference) if self._reference else ("not tested" if gaps else "passed", "")
         )
         if result != "failed":
-            self._reference = self._reference or (tokens, f"those of {self._part}")
+            self._reference = self._reference or (tokens, f"of {self._part}")
             self._working[seconds] = instance["placement"]
         return result, "; ".join(filter(None, (text, layers)))
 
@@ -268,7 +261,7 @@ class _Trial:
         if not hit.cached_tokens:
             is_off = any(each["state"] != "on" for each in self._get("/cache")["nodes"])
             return ("not tested", "the cache is off") if is_off else ("failed", "the whole prompt was computed again")
-        result, text = compared(hit.tokens, miss.tokens, "those without the cache")
+        result, text = compared(hit.tokens, miss.tokens, "without the cache")
         times = f"first token in {format_seconds(hit.seconds[0])} instead of {format_seconds(miss.seconds[0])}"
         return result, f"{hit.cached_tokens} of {len(prompt)} tokens cached, {times}; {text}"
 
@@ -278,9 +271,9 @@ class _Trial:
         instance, here = self._load(self._split), self._get("/node_id")
         victim = next(seat["node_id"] for seat in reversed(instance["seats"]) if seat["node_id"] != here)
         self._plan(exclude=[victim])  # raises if the others lack the memory
-        complete = partial(self._complete, PROMPTS["prose"], temperature=1, seed=1)
+        respond = partial(self._complete, PROMPTS["prose"], temperature=1, seed=1)
         for count in (64, 256, 960):
-            expected = complete(count)
+            expected = respond(count)
             if expected.seconds[-1] - expected.seconds[0] >= _RESPONSE_SECONDS:
                 break
         self._require_undisturbed(instance)
@@ -292,12 +285,12 @@ class _Trial:
                     path = f"/instance/{instance['instance_id']}/drop/{victim}"
                     drops.append(pool.submit(post_and_wait, *self._agent, path, {}))
 
-            found = complete(count, on_token=drop)
+            found = respond(count, on_token=drop)
         name = name_of(victim, self._nodes)
         if not drops[0].result()["has_moved"]:
             return "failed", f"no other laptop took the layers of {name}"
         pause = max(later - sooner for sooner, later in pairwise(found.seconds))
-        result, text = compared(found.tokens, expected.tokens, "those without the loss")
+        result, text = compared(found.tokens, expected.tokens, "without the loss")
         return result, f"{name} dropped its stage, and the response paused for {pause:.1f} s; {text}"
 
     # --- helpers --------------------------------------------------------------------------------
@@ -373,24 +366,15 @@ class _Trial:
 
     def _complete(
         self, prompt: str | list[int], count: int, on_token: Callable[[int], None] = lambda _: None, **fields: Any
-    ) -> _Response:
-        body = {"model": self._model, "prompt": prompt, "max_tokens": count, "ignore_eos": True, "temperature": 0}
-        body |= {"logprobs": 5, "cache_salt": secrets.token_hex(8), **fields}
-        body |= {"stream": True, "stream_options": {"include_usage": True}}
-        response, began = _Response(), time.monotonic()
+    ) -> ScoredResponse:
+        def advance(tokens: int) -> None:
+            self._box.require_attempt()
+            on_token(tokens)
+
         self._box.require_attempt()
-        with open_stream(*self._agent, "POST", "/v1/completions", body) as lines:
-            for event in events_in(lines):
-                self._box.require_attempt()
-                details = (event.get("usage") or {}).get("prompt_tokens_details") or {}
-                response.cached_tokens += details.get("cached_tokens", 0)
-                for scores in filter(None, (choice["logprobs"] for choice in event["choices"])):
-                    response.tokens += [
-                        it for it in zip(scores["tokens"], scores["top_logprobs"], strict=True) if it[1]
-                    ]
-                    response.seconds.append(time.monotonic() - began)
-                    on_token(len(response.tokens))
-        return response
+        return complete(
+            self._bench.agent, {"model": self._model, "prompt": prompt, "max_tokens": count, **fields}, advance
+        )
 
     def _start_local_nodes(self, home: Path | None) -> None:
         """Continue on two agents of the sandbox, which read the user's model store."""

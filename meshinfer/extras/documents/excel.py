@@ -246,7 +246,6 @@ def _read_control(control: Element, sheet: SheetCells) -> None:
         )
         text = f"{tick((control.findtext('{*}Checked') or '').strip() == '1')} {label}"
         left, _, top, top_pixels, _, _, bottom, bottom_pixels = corners
-        row = top + (
-            bottom > top + 1 or (bottom > top and top_pixels + bottom_pixels > 20)
-        )  # a row has about 20 pixels
+        # A row is about 20 pixels high.
+        row = top + (bottom > top + 1 or (bottom > top and top_pixels + bottom_pixels > 20))
         sheet.add(row, left, text)

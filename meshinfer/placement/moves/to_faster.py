@@ -165,9 +165,8 @@ class SlowPlacements:
             instance.state == "ready"
             and not placement.is_fixed
             and not placement.embedder  # an embedder gets more instances instead of moving
-            and (
-                len(node.staying()) > 1 or len(node.own_card().engine_devices) > 1
-            )  # a lone node may change engine or devices
+            # A lone node may change its engine or devices.
+            and (len(node.staying()) > 1 or len(node.own_card().engine_devices) > 1)
             and node.plans_for(placement.model_id)
             and not self._planner.known.is_extra(instance)
         )

@@ -129,7 +129,7 @@ SURE, TIED = {"a": -0.1, "b": -3.0, "c": -5.0}, {"a": -0.7, "b": -0.8, "c": -5.0
 def test_responses_may_part_only_at_a_near_tie(
     found: list[ScoredToken], expected: list[ScoredToken], result: str
 ) -> None:
-    assert compared(found, expected, "the CPU's")[0] == result
+    assert compared(found, expected, "of the CPU")[0] == result
 
 
 @pytest.mark.parametrize(

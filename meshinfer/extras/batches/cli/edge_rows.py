@@ -59,9 +59,8 @@ def suspects_in(table: RowTable) -> tuple[list[int], dict[int, str]]:
     """The numbers of the rows that are totals, and what other rows look like, by their numbers."""
     totals, last = _totals_rows(table.rows())
     headers = [*_header_rows(table.rows(), table.columns), *_later_headers(table.rows(), table.columns)]
-    notes = (
-        [] if isinstance(table, JsonLinesTable) else _odd_rows(table, {*totals})
-    )  # a record with few keys is still one
+    # A JSON record with few keys is still a record.
+    notes = [] if isinstance(table, JsonLinesTable) else _odd_rows(table, {*totals})
     kinds = {"notes or the start of another table": notes, "totals": last, "units or a second header": headers}
     return totals, {number: kind for kind, numbers in kinds.items() for number in numbers}
 

@@ -96,9 +96,8 @@ class PageWriter:
             ]:
                 above = sum(row[0].baseline <= bottom for row in rows)
                 if isinstance(content, list) and not (above and rows[above - 1][0].baseline >= top):
-                    rows[above:above] = rows_of(
-                        content
-                    )  # with nothing beside it, it shares the scale of its neighbours
+                    # A block with no text beside it is laid out with its neighbours, at one scale.
+                    rows[above:above] = rows_of(content)
                     continue
                 while (
                     0 < above < len(rows)

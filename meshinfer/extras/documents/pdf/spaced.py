@@ -61,7 +61,7 @@ class SpacedRows:
             earlier = earlier if len(run) == 1 and not table else ()  # one row may be the head of the page
 
     def positioned(self, indexes: Sequence[int]) -> list[int]:
-        """Those of these rows whose positions matter: they have cells, or adjoin such rows and are no prose."""
+        """The rows in `indexes` that keep their layout: rows with several cells, and adjacent rows that are not prose."""
         found = {at for at in indexes if len(self.cells[at]) > 1}
         if len(found) < 2 and not any(len(self.cells[at]) > 2 for at in found):
             return []
@@ -121,7 +121,7 @@ class SpacedRows:
         return is_rest or self._is_aligned(run.stop, 1, table)
 
     def _is_aligned(self, first: int, step: int, table: TableText) -> bool:
-        """Whether the next row with cells in one direction has those of the table, and no caption comes before it."""
+        """Whether the next row with cells in one direction lines up with the table's columns, before any caption."""
         spans = [span_of(cell) for row in rows_of(table.words) for cell in self._cells(row)]
         for at in range(first, first + step * (_SECTION_LINES + 1), step):
             if not 0 <= at < len(self.rows) or is_caption(self.rows[at]):
