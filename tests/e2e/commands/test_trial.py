@@ -20,7 +20,7 @@ from tests.tools.real_agents.agent_group import agent_group
 from tests.tools.real_agents.machines import SmallDisks
 from tests.tools.real_agents.wifi import WifiLaptops
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), linux_only]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 needs_wifi = pytest.mark.skipif(bool(WifiLaptops.why_not()), reason=WifiLaptops.why_not())
 
 TRIAL = ("report", "--trial", "--no-self-test")
@@ -65,6 +65,7 @@ def test_blocked_data_channels_fail_the_split(tmp_path: Path, model_store: Path)
     assert {*ANYWHERE} <= passed
 
 
+@linux_only
 @pytest.mark.parametrize(("fault", "reason"), [("type 0", "wrong"), ("abort 0", "invalid device function")])
 def test_a_faulty_gpu_fails_only_its_row(tmp_path: Path, model_store: Path, fault: str, reason: str) -> None:
     with two_laptops(tmp_path, model_store, "none") as (_, file):
@@ -98,6 +99,7 @@ def test_a_new_installation_tries_two_local_nodes(tmp_path: Path) -> None:
     assert "  engines: MLX" in (tmp_path / "report.md").read_text(encoding="utf-8")
 
 
+@linux_only
 def test_ctrl_c_restores_the_loads_and_a_paused_laptop_is_left_alone(tmp_path: Path, model_store: Path) -> None:
     with local_mesh(tmp_path, model_store, ("anna", "ben"), "--set", "standby=false") as mesh:
         url, home = mesh.url("anna"), tmp_path / "anna"

@@ -21,6 +21,7 @@ from meshinfer.models.store import ModelStore
 from meshinfer.system import agent_process
 from meshinfer.system.host import is_linux
 from meshinfer.system.native.llama_kernels import OPTIONS, SOURCES, library_name
+from tests.e2e.commands.test_trial import ACROSS, ANYWHERE, trial
 from tests.e2e.mesh import RunningAnswer, ask, client
 from tests.tools.real_agents.agent_group import AgentGroup, agent_group, get, instances
 from tests.tools.real_agents.machines import WindowsMachines
@@ -85,6 +86,17 @@ def test_windows_fetches_its_layers_of_a_tiny_model_answers_and_leaves(tmp_path:
         assert get(group.agents[LINUX], "/topology")["nodes"][group.agents[WINDOWS].node_id]["platform"].startswith(
             "Windows"
         )
+
+
+@pytest.mark.timeout(1800)
+def test_the_trial_passes_on_windows_and_linux(
+    tmp_path: Path, model_store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    with mixed_group(model_store, 2) as group:
+        passed, failed = trial(tmp_path, group.agents[LINUX].home, "--api", group.agents[LINUX].url)
+    assert not failed
+    assert {*ACROSS, *ANYWHERE} <= passed
 
 
 THREAD_LOCALS = """
