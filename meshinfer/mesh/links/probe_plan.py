@@ -80,8 +80,9 @@ class Job:
 def candidate_hosts(addresses: Iterable[str], connected_host: str | None, own_addresses: Iterable[str]) -> list[str]:
     """IPv4 hosts at which the peer may be reachable, the most likely first.
 
-    The host of the current connection is included even if the card does not list it: it is known to work. Links without
-    IPv4 are measured only by the agents' pings, and use the host of their connection.
+    The host of the current connection counts even if the card does not list it, because it is known to work. A peer on
+    this machine is reached over loopback. Links without IPv4 are measured only by the agents' pings, and use the host
+    of their connection.
     """
     own = tuple(own_addresses)
     hosts = dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in addresses)
