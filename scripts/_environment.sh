@@ -233,12 +233,7 @@ _has_chosen_python() { [ -z "${MESHINFER_PYTHON:-}" ] || [ "$("$MESHINFER_PYTHON
 _is_usable() { { _has_chosen_python && _fits "$PYTHON" && "$PYTHON" -m pip --version; } >/dev/null 2>&1; }
 
 # Whether these scripts made the environment. A stamp does not prove that: they also install into a user's own one.
-_is_ours() {
-    if [ -f "$venv/.meshinfer-made" ]; then return; fi
-    # Releases up to 0.6.0 left no mark, but Python has recorded their command.
-    [ ! -e "$venv/.meshinfer-guest" ] && { [ -f "$venv/.meshinfer-runtime" ] || [ -f "$venv/.meshinfer-dev" ]; } &&
-        case $(cat "$venv/pyvenv.cfg" 2>/dev/null) in *" -m venv --clear "*) ;; *) false ;; esac
-}
+_is_ours() { [ -f "$venv/.meshinfer-made" ]; }
 
 _is_vacant() {
     for entry in "$venv"/* "$venv"/.*; do
@@ -339,15 +334,10 @@ environment() {
     if [ "$system" = Linux ]; then _prepare_linux "${base:-$PYTHON}" || return 1; fi
     replaced=$venv/.meshinfer-replaced
     if [ -n "$base" ]; then _make_venv || return 1; fi
-    _is_ours || : >"$venv/.meshinfer-guest"
     if [ -z "${MESHINFER_VENV:-}" ] && [ "$venv" != "$root/.venv" ]; then
-        if [ -f "$root/.venv/.meshinfer-runtime" ] || [ -f "$root/.venv/.meshinfer-dev" ]; then
-            [ -L "$root/.venv" ] || say "The environment is in $venv now; $root/.venv can be deleted."
-        fi
         if [ -L "$root/.venv" ] || [ ! -e "$root/.venv" ]; then ln -sfn "$venv" "$root/.venv"; fi
     fi
     say "Installing meshinfer and what it needs"
-    rm -rf "$root/meshinfer.egg-info" # of an earlier version: Python would read old requirements there
     _install "$1" || return 1
     say "Checking that the libraries load (about ten seconds)"
     if ! _load_libraries >"$log" 2>&1; then

@@ -22,7 +22,7 @@ from meshinfer.system.native import llama_release
 
 
 def _check_archive(index: str, archive: llama_release.ReleaseArchive, libraries: int) -> None:
-    names = [name for name, _ in libraries_in(fetch_archive(index, archive, lambda _: None))]
+    names = [name for name, _ in libraries_in(fetch_archive(index, archive))]
     if len(names) != libraries:
         raise MeshinferError(f"it should have {libraries} of the libraries that we take, but has {names}")
 

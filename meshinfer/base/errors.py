@@ -87,6 +87,11 @@ class MeshinferError(Exception):
         return f"{what}{expected}{advice}"
 
 
+def cause_of(error: BaseException) -> str:
+    """What went wrong, without a remedy, for use inside another sentence."""
+    return error.what if isinstance(error, MeshinferError) else str(error)
+
+
 class BadInput(MeshinferError):
     """The input is invalid and will stay so: a retry cannot help."""
 

@@ -30,7 +30,6 @@ from meshinfer.system.hardware.nvidia import cuda_build
 from meshinfer.system.processes import module_command, run_tool
 
 _OF_INSTALLATION = {"RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json"}
-_LEGACY_RECORD = "installed-files.txt"
 _SOURCE_WHEEL = "Wheel-Version: 1.0\nGenerator: meshinfer share\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 
 
@@ -88,10 +87,9 @@ def pack(distribution: metadata.Distribution, directory: Path, kernels: Mapping[
     """
     stem = f"{re.sub(r'[-_.]+', '_', distribution.name).lower()}-{distribution.version}"
     about = distribution.read_text("WHEEL") or _SOURCE_WHEEL
-    is_legacy = distribution.read_text(_LEGACY_RECORD) is not None
-    contents = dict(_from_egg_info(distribution, stem) if is_legacy else _installed(distribution, stem))
+    contents = dict(_installed(distribution, stem))
     if stem.startswith("meshinfer-") and not {"meshinfer/__init__.py", f"{stem}.dist-info/METADATA"} <= contents.keys():
-        # Pack the source tree: meshinfer is an editable install, or this process found a clone's egg-info.
+        # Pack the source tree, because meshinfer is an editable install.
         contents, about = dict(_from_clone(distribution, stem)), _SOURCE_WHEEL
     if stem.startswith("meshinfer-"):
         contents |= _kernels() if kernels is None else kernels
@@ -135,24 +133,6 @@ def _installed(distribution: metadata.Distribution, stem: str) -> Generator[tupl
             yield f"{stem}.data/data/{outside.relative_to(root).as_posix()}", outside.read_bytes()
 
 
-def _from_egg_info(distribution: metadata.Distribution, stem: str) -> Generator[tuple[str, bytes]]:
-    """Like `_installed`, for a package of pure Python that was installed with `setup.py install`.
-
-    Before version 23.1, pip does that for packages without a wheel. Debian 12 and Ubuntu 22.04 have such a pip.
-    """
-    for line in (distribution.read_text(_LEGACY_RECORD) or "").replace("\\", "/").splitlines():
-        path = line.removeprefix("../")  # the lines are relative to the egg-info directory
-        place = Path(str(distribution.locate_file(path)))
-        if path != line and not path.startswith("../") and place.suffix != ".pyc" and place.is_file():
-            yield path, place.read_bytes()
-    # Old versions of setuptools list the requirements only in requires.txt.
-    required = () if "Requires-Dist" in distribution.metadata else distribution.requires or ()
-    lines = (distribution.read_text("PKG-INFO") or "").splitlines(keepends=True)
-    lines[1:1] = (f"Requires-Dist: {each}\n" for each in required)
-    yield f"{stem}.dist-info/METADATA", "".join(lines).encode()
-    yield f"{stem}.dist-info/WHEEL", _SOURCE_WHEEL.encode()
-
-
 def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tuple[str, bytes]]:
     clone = Path(meshinfer.__file__).parents[1]
     for path in sorted(clone.glob("meshinfer/**/*")):
@@ -161,7 +141,7 @@ def _from_clone(distribution: metadata.Distribution, stem: str) -> Generator[tup
             yield path.relative_to(clone).as_posix(), path.read_bytes()
     if (changelog := clone / "CHANGELOG.md").exists():
         yield "meshinfer/CHANGELOG.md", changelog.read_bytes()
-    about = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
+    about = distribution.read_text("METADATA") or ""
     yield f"{stem}.dist-info/METADATA", about.encode()
     yield f"{stem}.dist-info/WHEEL", _SOURCE_WHEEL.encode()
     yield f"{stem}.dist-info/entry_points.txt", (distribution.read_text("entry_points.txt") or "").encode()

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from packaging.utils import canonicalize_name
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, cause_of
 from meshinfer.cli.engine.extras import INDEX_VARIABLE, install_extra
 from meshinfer.cli.engine.install import install_llama
 from meshinfer.cli.installed_wheels import pack
-from meshinfer.cli.output.terminal import err, printable
+from meshinfer.cli.output.terminal import say
 from meshinfer.models.formats.extras import (
     LLAMA,
     LLAMA_PACKAGE,
@@ -47,12 +47,11 @@ def restore_extras(lib: Path) -> None:
     for extra, packages in _PACKAGES.items():
         if packages[0] not in old or extra in installed_extras():
             continue
-        _say(f"Restoring {extra_title(extra)} from the previous environment")
+        say(f"Restoring {extra_title(extra)} from the previous environment")
         try:
             _restore(extra, [old[name] for name in packages if name in old])
         except (MeshinferError, OSError) as error:
-            why = error.what if isinstance(error, MeshinferError) else error
-            _say(f"Going on without {extra_title(extra)}: {why}. `{install_command(extra)}` adds it later.")
+            say(f"Going on without {extra_title(extra)}: {cause_of(error)}. `{install_command(extra)}` adds it later.")
 
 
 def _restore(extra: str, packages: list[metadata.Distribution]) -> None:
@@ -66,7 +65,3 @@ def _restore(extra: str, packages: list[metadata.Distribution]) -> None:
         install_llama(index=os.environ.get(INDEX_VARIABLE, ""), may_compile=False)
     else:
         install_extra(extra)
-
-
-def _say(text: str) -> None:
-    err.print(printable(text), markup=False, soft_wrap=True)

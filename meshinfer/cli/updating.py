@@ -34,7 +34,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agents.background import end_agent, ensure_agent, environment_of, is_busy, runs_in_background
 from meshinfer.cli.agents.stale_agent import update_agent
 from meshinfer.cli.configuration.settings_file import settings_of
-from meshinfer.cli.output.terminal import err, out
+from meshinfer.cli.output.terminal import err, out, say
 from meshinfer.config import default_home
 from meshinfer.system.environments import IS_WINDOWS, program_of
 from meshinfer.system.network.local_network import firewall_command
@@ -137,7 +137,7 @@ def main(arguments: list[str]) -> None:
                 variables = dict(environment_of(home)) if runs_in_background(home) else {}
                 sys.stdout.write(json.dumps([is_busy(home), variables]))
             case ["start"]:
-                err.print(f"The agent runs in the background, at {ensure_agent(home)[0]}", soft_wrap=True, markup=False)
+                say(f"The agent runs in the background, at {ensure_agent(home)[0]}")
             case ["stop"]:
                 service = service_manager()
                 assert isinstance(service, TaskScheduler)
@@ -147,11 +147,11 @@ def main(arguments: list[str]) -> None:
                 err.print("The service runs again.")
             case ["firewall"]:
                 err.print("Other laptops reach this one after this line, in a PowerShell that runs as administrator:")
-                out.print(firewall_command(), soft_wrap=True, markup=False)
+                out.print(firewall_command(), soft_wrap=True)
             case _:
                 sys.exit(__doc__)
     except MeshinferError as error:
-        err.print(str(error), soft_wrap=True, markup=False)
+        say(str(error))
         sys.exit(STILL_IN_USE)
 
 

@@ -61,8 +61,7 @@ def copy_environment(environment: Path, copy: Path) -> None:
     config = (environment / _CONFIG).read_bytes() if (environment / _CONFIG).exists() else b""
     if all(each.name.startswith(".meshinfer-") for each in environment.iterdir()):
         (environment / _MARK).touch()
-    # Releases up to 0.6.0 left no mark, but Python has recorded their command.
-    is_ours = any((environment / each).exists() for each in (_MARK, *RECEIPTS)) or b" --clear " in config
+    is_ours = any((environment / each).exists() for each in (_MARK, *RECEIPTS))
     python, found = program_of(environment, "python"), ""
     with suppress(OSError):
         probe = "import os, sys; print(ascii((sys.version_info[:2], os.path.realpath(sys.base_prefix))))"

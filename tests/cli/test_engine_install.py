@@ -267,7 +267,7 @@ def test_a_damaged_download_is_not_installed_or_kept(index: Index, installed):
     wheel.write_bytes(whole.replace(b"True", b"None"))
     index.add("cpu")
     result = run()
-    assert "was damaged in the download" in result.stderr
+    assert "has arrived with a wrong checksum" in result.stderr
     assert "The GPU is not used" in result.stderr
     wheel.write_bytes(whole)
     run()
@@ -439,7 +439,7 @@ def test_the_real_wheel_comes_from_an_index_and_passes_its_trial(index: Index, t
     folder = index.root / "cpu" / LLAMA_PACKAGE
     folder.mkdir(parents=True)
     pack(metadata.distribution(LLAMA_PACKAGE), folder)  # the server lists the folder
-    wheel = wheels.fetch_wheel(index.url, "cpu", lambda *_: None)
+    wheel = wheels.fetch_wheel(index.url, "cpu")
     wheels.try_wheel(wheel, needs_gpu=False)
     target = ["--no-deps", "--no-index", "--target", str(tmp_path / "site")]
     subprocess.run([sys.executable, "-m", "pip", "install", *target, str(wheel)], check=True)

@@ -140,7 +140,7 @@ def test_cuda_12_replaces_a_missing_cuda_13(index: Index, archives: Path, tmp_pa
     ("fault", "reason"),
     [
         ("missing", "answers 404"),
-        ("altered", "does not have the pinned checksum"),
+        ("altered", "has arrived with a wrong checksum"),
         ("no base", "it needs a wheel for the CPU"),
         ("no GPU", "it finds no GPU"),
         ("unloadable", "its library does not load"),

@@ -59,10 +59,3 @@ def test_what_cannot_be_restored_is_named(tmp_path: Path, capsys: pytest.Capture
     write_package(tmp_path / "site-packages", "mlx_vlm", "0.1")
     restore_extras(tmp_path)
     assert "`meshinfer extras install vlm` adds it later" in capsys.readouterr().err
-
-
-def test_old_heic_decoders_are_not_restored(tmp_path: Path, new: Path):
-    for name in ("pillow_heif", "pi_heif"):
-        write_package(tmp_path / "site-packages", name, "1.4.0")
-    restore_extras(tmp_path)
-    assert not new.exists()

@@ -211,14 +211,11 @@ def test_a_folder_of_the_user_stays_as_it_is(mac: Mac, name: str) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("has_stamp", [False, True])
-@pytest.mark.parametrize("options", ["", "--clear "])
-def test_only_the_environment_of_an_earlier_release_is_replaced(mac: Mac, options: str, has_stamp: bool) -> None:
-    folder, is_ours = mac.home / "env", bool(options) and has_stamp
+@pytest.mark.parametrize("is_ours", [False, True])
+def test_only_an_environment_that_the_scripts_have_made_is_replaced(mac: Mac, is_ours: bool) -> None:
+    folder = mac.home / "env"
     package, *notes = _notes(folder / "lib/package", folder / "notes", folder / "bin/tool", mac.home / "env.replaced/a")
-    (folder / "pyvenv.cfg").write_text(f"command = /usr/bin/python3 -m venv {options}{folder}\n")
-    if has_stamp:
-        (folder / ".meshinfer-runtime").touch()
+    _notes(folder / "pyvenv.cfg", *[folder / ".meshinfer-made"] * is_ours)
     mac.python(str(folder / "bin" / "python"))
     assert mac.environment(MESHINFER_VENV=str(folder)) == folder
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from meshinfer.base.errors import MeshinferError
+from meshinfer.base.errors import MeshinferError, cause_of
 from meshinfer.cli.agent_client import post_and_wait
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.config import Settings
@@ -22,6 +22,7 @@ _ALONE = ("--no-discovery", "--loopback", "--set", "listen_host=127.0.0.1", "--l
 _SMALL = ("--gpus", "none", "--memory", "1GiB", "--context", "256", "--set", "spare_runner=false")
 """The working agent may have filled the memory, above all that of a GPU."""
 _SHAPE = LlamaShape(layers=2, hidden=64, inner=64, heads=1, kv_heads=1, vocabulary=320)
+_REPAIR = "if the present release fails with it too, run `meshinfer engine install` first"
 _REQUEST = {"model": "trial", "prompt": "w1 w2", "max_tokens": 4, "ignore_eos": True}
 
 
@@ -41,5 +42,5 @@ def try_release(home: Path) -> None:
                 with ending(agent.process):
                     post_and_wait(agent.url, "", "/v1/completions", _REQUEST)
         except (AgentProcessError, MeshinferError) as error:
-            cause = error.what if isinstance(error, MeshinferError) else error
-            raise MeshinferError(f"the trial with {PROFILES[engine].title} has failed: {cause}") from error
+            what = f"the trial with {PROFILES[engine].title} has failed: {cause_of(error)}"
+            raise MeshinferError(what, do="" if engine == DEFAULT_ENGINE else _REPAIR) from error

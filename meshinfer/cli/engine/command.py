@@ -100,12 +100,12 @@ def retry(home: HomeOption = None) -> None:
     for device in failed:
         verdicts.forget(device)
         when = "" if device.engine == LLAMA else ", at the latest after `meshinfer restart`"
-        out.print(printable(f"{device.name} is tried again with {device.backend}{when}."), markup=False, soft_wrap=True)
+        out.print(printable(f"{device.name} is tried again with {device.backend}{when}."), soft_wrap=True)
     faults = [each for each in verdicts.checks() if each.fault]
     for verdict in faults:
         verdicts.forget(verdict.device, verdict.model_digest)
         text = f"{verdict.device.name} is checked again at the next load of {verdict.model_id}."
-        out.print(printable(text), markup=False, soft_wrap=True)
+        out.print(printable(text), soft_wrap=True)
     if not (failed or faults):
         out.print("No device has failed with the present drivers.")
 
@@ -129,6 +129,4 @@ def trust(
         )
     for verdict in chosen:
         verdicts.save(replace(verdict, is_overruled=True))
-        out.print(
-            printable(f"{model_id} may use {verdict.device.name} from its next load."), markup=False, soft_wrap=True
-        )
+        out.print(printable(f"{model_id} may use {verdict.device.name} from its next load."), soft_wrap=True)

@@ -14,7 +14,7 @@ import typer
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.agent_client import get
-from meshinfer.cli.output.terminal import err, printable
+from meshinfer.cli.output.terminal import err, say
 from meshinfer.models.formats.extras import (
     LLAMA,
     VLM,
@@ -47,7 +47,7 @@ def offering_extra[Result](action: Callable[[], Result], home: Path, api_key: st
         extra = next((name for name in needed if name not in installed_extras()), None)
         if extra is None or not can_ask():
             raise
-        err.print(printable(error.summary.removesuffix(".")) + ".", soft_wrap=True)
+        say(error.summary.removesuffix(".") + ".")
         if not typer.confirm(f"Install {EXTRA_NAMES[extra]} now?", default=True, err=True):
             raise
     add_extra(extra, home, api_key)
@@ -58,7 +58,7 @@ def offer_for_images(model: str, extra: str, home: Path, api_key: str) -> None:
     """Say that a model needs `extra` for images, and offer to install that in a terminal. Text works without it."""
     if extra not in EXTRA_NAMES or extra in installed_extras():
         return
-    err.print(printable(f"{model} takes images after `{install_command(extra)}`."), markup=False, soft_wrap=True)
+    say(f"{model} takes images after `{install_command(extra)}`.")
     if can_ask() and typer.confirm(f"Install {EXTRA_NAMES[extra]} now?", default=True, err=True):
         add_extra(extra, home, api_key)
 

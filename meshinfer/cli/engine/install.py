@@ -15,15 +15,13 @@ from importlib import metadata
 from pathlib import Path
 from typing import NamedTuple
 
-from meshinfer.base.errors import BadInput, MeshinferError, PeerLost
+from meshinfer.base.errors import BadInput, MeshinferError, PeerLost, cause_of
 from meshinfer.base.units import format_wait
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine import release, wheels
-from meshinfer.cli.output.progress import bars
-from meshinfer.cli.output.terminal import Steps, err, printable
+from meshinfer.cli.output.terminal import Steps, err, say
 from meshinfer.machine.verdicts import Verdicts
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, installed_extras
-from meshinfer.models.progress import Progress
 from meshinfer.system.files import temporary_directory
 from meshinfer.system.hardware.power import blocking_sleep_assertion
 from meshinfer.system.host import AMD, INTEL, NVIDIA, display_vendors
@@ -113,9 +111,7 @@ def install_llama(
         _add_vnni()
     if installed is LlamaBackend.CPU and backend is None and machine.has_gpu:
         advice = driver_advice(machine)
-        err.print(
-            f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.", soft_wrap=True
-        )
+        say(f"The GPU is not used. Run this again with {advice}, when the wheel index can be reached.")
     return installed
 
 
@@ -131,11 +127,10 @@ def provide_for_gpu(home: Path, index: str = "") -> None:
         try:
             backend = install_llama(index=index, home=home, may_compile=False, only_for_gpu=True)
         except (MeshinferError, OSError) as error:
-            why = error.what if isinstance(error, MeshinferError) else error
-            err.print(printable(f"Going on without it: {why}."), markup=False, soft_wrap=True)
+            say(f"Going on without it: {cause_of(error)}.")
     if backend is LlamaBackend.CPU:
         advice = f"With {driver_advice(machine)}, `meshinfer engine install` tries again."
-        err.print(f"The GPU is not used by llama.cpp. {advice}", soft_wrap=True)
+        say(f"The GPU is not used by llama.cpp. {advice}")
     else:
         err.print(f"llama.cpp is installed, built for {backend}.")
 
@@ -167,11 +162,9 @@ def _add_vnni() -> None:
             with _compiling(LlamaBackend.CPU, "AVX-512", "about a minute") as report:
                 wheels.add_vnni_library(target, report)
     except (MeshinferError, OSError) as error:
-        why = error.what if isinstance(error, MeshinferError) else str(error)
-        tool = tool_advice(LlamaBackend.CPU)
+        why, tool = cause_of(error), tool_advice(LlamaBackend.CPU)
         remedy = f"Run `meshinfer engine install` again with {tool}" if tool else why[:1].upper() + why[1:]
-        text = f"llama.cpp does not use this processor's AVX-512, which would double its prefill. {remedy}."
-        err.print(printable(text), markup=False, soft_wrap=True)
+        say(f"llama.cpp does not use this processor's AVX-512, which would double its prefill. {remedy}.")
 
 
 def _failed_backends(home: Path) -> set[LlamaBackend]:
@@ -180,8 +173,7 @@ def _failed_backends(home: Path) -> set[LlamaBackend]:
         own = [each for each in verdicts if (each.device.engine, each.device.backend.lower()) == (LLAMA, backend)]
         if own and all(each.failure for each in own):
             failed.add(backend)
-            text = f"{own[0].warning.what}. `meshinfer engine retry` allows it again."
-            err.print(printable(text), markup=False, soft_wrap=True)
+            say(f"{own[0].warning.what}. `meshinfer engine retry` allows it again.")
     return failed
 
 
@@ -215,14 +207,12 @@ def _working_backend(*, is_chosen: bool) -> LlamaBackend | None:
     """
     if (backend := installed_backend()) is not None:
         if lacks_mtmd():
-            err.print(f"The installed {backend} build cannot read images, so it is replaced.", soft_wrap=True)
+            say(f"The installed {backend} build cannot read images, so it is replaced.")
             return None
         try:
             wheels.try_library(needs_gpu=_needs_gpu(backend, is_chosen=is_chosen))
         except MeshinferError as error:
-            err.print(
-                printable(f"The installed {backend} build does not work: {error.what}."), markup=False, soft_wrap=True
-            )
+            say(f"The installed {backend} build does not work: {error.what}.")
             return None
     return backend
 
@@ -309,14 +299,13 @@ class _Search:
             if way.added:
                 wheel = self._with_backend(way.added)
             else:
-                wheel = _fetched(self._index, way.folder) if way.folder else _compiled(way.backend)
+                wheel = wheels.fetch_wheel(self._index, way.folder) if way.folder else _compiled(way.backend)
             wheels.try_wheel(wheel, needs_gpu=way.needs_gpu, backend="CUDA" if way.added else "")
         except (MeshinferError, OSError) as error:
-            why = error.what if isinstance(error, MeshinferError) else str(error)
             what = f"No {way.backend} wheel" if way.folder else f"No {way.backend} build"
             if way.added:
                 what = f"No CUDA {way.added.major} backend from llama.cpp's release"
-            err.print(printable(f"{what}: {why}."), markup=False, soft_wrap=True)
+            say(f"{what}: {cause_of(error)}.")
             if way.folder and isinstance(error, PeerLost):
                 self._is_index_reachable = False
             return None
@@ -326,15 +315,8 @@ class _Search:
         for_cpu = _ways([build_of(LlamaBackend.CPU, self._machine)], self._machine, is_chosen=True)
         if not (wheel := self.first_working([way for way in for_cpu if way.is_prebuilt()])):
             raise MeshinferError("it needs a wheel for the CPU")
-        with bars() as show:
-            archives = [release.fetch_archive(self._index, archive, show) for archive in backend.archives]
+        archives = [release.fetch_archive(self._index, archive) for archive in backend.archives]
         return release.with_backend(wheel, archives, self._scratch)
-
-
-def _fetched(index: str, folder: str) -> Path:
-    what = f"downloading llama.cpp for {folder}"
-    with bars() as show:
-        return wheels.fetch_wheel(index, folder, lambda done, total: show(Progress(what, done, total)), show)
 
 
 def _compiled(backend: LlamaBackend) -> Path:

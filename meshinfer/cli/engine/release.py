@@ -10,7 +10,7 @@ import hashlib
 import re
 import tarfile
 import zipfile
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO
 
@@ -18,11 +18,8 @@ import filelock
 
 from meshinfer.base.errors import MeshinferError
 from meshinfer.base.units import MIB
-from meshinfer.cli.engine.wheels import INDEX, cache_folder, index_errors
-from meshinfer.models.progress import Progress
-from meshinfer.models.sources.http_download import download_one, open_client
-from meshinfer.system.files import move, remove
-from meshinfer.system.kit.contents import file_sha256
+from meshinfer.cli.engine.downloads import download_with_bar, is_intact
+from meshinfer.cli.engine.wheels import INDEX, cache_folder
 from meshinfer.system.native.llama_release import ADDED_LIBRARY, RELEASES, TAG, ReleaseArchive
 
 _WANTED = re.compile(r"(lib)?(ggml-cuda|cudart|cublas|cublasLt)(\.so[.\d]*|(64_\d+)?\.dll)")
@@ -34,32 +31,20 @@ def archive_url(index: str, archive: ReleaseArchive) -> str:
     return f"{RELEASES if index == INDEX else index.rstrip('/')}/{TAG}/{archive.name}"
 
 
-def fetch_archive(index: str, archive: ReleaseArchive, show: Callable[[Progress], None]) -> Path:
+def fetch_archive(index: str, archive: ReleaseArchive) -> Path:
     """Return a verified copy of an archive. `index` is a wheel index, or a kit's directory.
 
     Raises:
         MeshinferError: it cannot be fetched, or has another checksum.
     """
     url, path = archive_url(index, archive), cache_folder(TAG) / archive.name
-
-    def report(done_bytes: int, pause: str) -> None:
-        what, phase = (pause, "waiting") if pause else (f"downloading {archive.name}", "downloading")
-        show(Progress(what, done_bytes, archive.size_bytes, phase))
-
     with filelock.FileLock(path.with_name("lock")):
-        for present in (path, *[Path(url)] * ("://" not in index)):
-            if present.is_file() and file_sha256(present) == archive.sha256:
+        if "://" in index:
+            return download_with_bar(url, path, [archive.sha256], archive.size_bytes)
+        for present in (path, Path(url)):
+            if present.is_file() and is_intact(present, [archive.sha256]):
                 return present
-        if "://" not in index:
-            raise MeshinferError("the kit has none")
-        unfinished = path.with_name(f"{path.name}.part")
-        with open_client() as client, index_errors(url):
-            download_one(client, url, unfinished, archive.size_bytes, report)
-        if file_sha256(unfinished) != archive.sha256:
-            remove(unfinished)
-            raise MeshinferError(f"{archive.name} does not have the pinned checksum")
-        move(unfinished, path)
-        return path
+    raise MeshinferError("the kit has none")
 
 
 def libraries_in(archive: Path) -> Generator[tuple[str, IO[bytes]]]:

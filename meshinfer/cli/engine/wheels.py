@@ -11,8 +11,8 @@ import re
 import shutil
 import sys
 import zipfile
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urldefrag, urljoin
@@ -24,18 +24,16 @@ import psutil
 from packaging.tags import Tag, sys_tags
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
-from meshinfer.base.display import without_login
-from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory, PeerLost
+from meshinfer.base.errors import BadInput, MeshinferError, OutOfMemory
 from meshinfer.base.ids import digest_hex
 from meshinfer.base.units import GIB
+from meshinfer.cli.engine.downloads import download_with_bar, index_errors
 from meshinfer.machine.device_choice import DeviceRules, choose_devices
 from meshinfer.machine.device_trials import HANGS, TRIAL_SECONDS
-from meshinfer.models.digests import sha256_of
 from meshinfer.models.engine_crashes import START_TRIES, has_crashed_at_start, job_error
 from meshinfer.models.engine_jobs import engine_command
 from meshinfer.models.formats.extras import LLAMA_PACKAGE, LLAMA_VERSION
-from meshinfer.models.progress import Progress, ProgressObserver
-from meshinfer.models.sources.http_download import download_one, one_line, open_client, other_host
+from meshinfer.models.sources.http_download import open_client
 from meshinfer.system.files import cache_directory, move, remove, temporary_directory, write_atomically
 from meshinfer.system.hardware.cpu import cpu_flags, usable_cores
 from meshinfer.system.installer import installer_environment, pip_command
@@ -61,7 +59,7 @@ SOURCE_SHA256 = "0570c9736b5e2a239b651da18687238eeba7fc2369dcdfd8cbb009dc1321e23
 """SHA-256 of the llama-cpp-python source package of `LLAMA_VERSION` on PyPI."""
 
 OnProgress = Callable[[int, int], None]
-"""A progress callback. It receives the completed and total bytes or steps; the total is 0 if unknown."""
+"""A progress callback. It receives the completed and the total steps of a build."""
 
 _INDEX_SECONDS = 10.0
 _COMPILE_SECONDS = 6 * 3600.0
@@ -137,12 +135,8 @@ class _Links(HTMLParser):
         self.found += [value for name, value in attrs if (tag, name) == ("a", "href") and value]
 
 
-def fetch_wheel(
-    index: str, folder: str, report: OnProgress, on_pause: Callable[[Progress], None] = lambda _: None
-) -> Path:
-    """Download this Python's wheel from a folder of a simple index (PEP 503), resuming a partial download.
-
-    While it waits for the network, `on_pause` is called instead of `report`. `index` may also be a kit's directory.
+def fetch_wheel(index: str, folder: str) -> Path:
+    """Download this Python's wheel from a folder of a simple index (PEP 503). `index` may also be a kit's directory.
 
     Raises:
         PeerLost: the index cannot be reached. MeshinferError: it has no such wheel, or the download is damaged.
@@ -155,23 +149,12 @@ def fetch_wheel(
     with filelock.FileLock(directory / "lock"):
         if wheel := _cached(directory):
             return wheel
-        with index_errors(index):
-            return _download(index, folder, directory, report, on_pause)
-
-
-@contextmanager
-def index_errors(index: str) -> Generator[None]:
-    """Raise PeerLost if a package index cannot be reached, and MeshinferError if it refuses."""
-    try:
-        yield
-    except httpx.HTTPStatusError as error:
-        raise MeshinferError(
-            f"{other_host(error, index) or without_login(str(error.request.url))} answers {error.response.status_code}"
-        ) from error
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
-        raise PeerLost(
-            f"{other_host(error, index) or without_login(index)} cannot be reached: {one_line(error)}"
-        ) from error
+        with open_client() as client, index_errors(index):
+            urls = wheel_urls(client, index, folder)
+        if not (name := next(filter(_fits, urls), None)):
+            raise MeshinferError(f"the index has no wheel of version {LLAMA_VERSION} for this system")
+        url, fragment = urldefrag(urls[name])
+        return download_with_bar(url, directory / name, re.findall(r"^sha256=(\w+)", fragment))
 
 
 def wheel_urls(client: httpx.Client, index: str, folder: str) -> dict[str, str]:
@@ -180,33 +163,6 @@ def wheel_urls(client: httpx.Client, index: str, folder: str) -> dict[str, str]:
     links = _Links()
     links.feed(page.text)
     return {name: urljoin(str(page.url), link) for link in links.found if _pinned_tags(name := _name(link))}
-
-
-def _download(
-    index: str, folder: str, directory: Path, report: OnProgress, on_pause: Callable[[Progress], None]
-) -> Path:
-    with open_client() as client:
-        urls = wheel_urls(client, index, folder)
-        name = next(filter(_fits, urls), None)
-        if name is None:
-            raise MeshinferError(f"the index has no wheel of version {LLAMA_VERSION} for this system")
-        url, fragment = urldefrag(urls[name])
-        head = client.head(url)
-        size = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
-        partial_path = directory / f"{name}.part"
-        download_one(
-            client,
-            url,
-            partial_path,
-            None,
-            lambda done, why: on_pause(Progress(why, done, size, "waiting")) if why else report(done, size),
-        )
-    digest = sha256_of(partial_path, ProgressObserver())
-    if (fragment.startswith("sha256=") and fragment != f"sha256={digest}") or not zipfile.is_zipfile(partial_path):
-        partial_path.unlink()
-        raise MeshinferError(f"{name} was damaged in the download")
-    move(partial_path, directory / name)
-    return directory / name
 
 
 def _name(link: str) -> str:

@@ -228,6 +228,11 @@ class Table(rich.table.Table):
         return lines
 
 
+def say(text: str) -> None:
+    """Print a remark on standard error."""
+    err.print(printable(text), soft_wrap=True)
+
+
 def warn(text: str) -> None:
     """Print a warning on standard error."""
     err.print(printable(text), style="yellow", soft_wrap=True)

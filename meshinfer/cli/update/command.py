@@ -16,7 +16,7 @@ from meshinfer import __version__
 from meshinfer.base.errors import BadInput, MeshinferError, Refused
 from meshinfer.cli.confirmation import YesOption, confirm
 from meshinfer.cli.options import HomeOption, home_or_default
-from meshinfer.cli.output.terminal import err, out, printable
+from meshinfer.cli.output.terminal import out, printable, say
 from meshinfer.config import HOME_FORMAT
 from meshinfer.system.files import temporary_directory
 from meshinfer.system.terminal import is_terminal
@@ -84,20 +84,16 @@ def update(
         if offer.home_format > offer.installed.home_format:
             notes.append(f"That release converts {place}, so you cannot go back. Copy that folder first if in doubt.")
         if back:
-            _say("All packages return to their state before the update. Install again what you have added since.")
+            say("All packages return to their state before the update. Install again what you have added since.")
         for note in (*notes, *(f"Upgrade step: {each}" for each in ([] if back else offer.upgrade_steps))):
-            _say(note)
+            say(note)
         if check:
             return
         if not yes and (notes or is_terminal(sys.stdin)):
             confirm("this update has the consequences above", "Go back?" if back else "Update this laptop?")
         _install(offer, place)
     if left and not back:
-        _say(f"Still to update: {left}. Run `meshinfer update` there. Without internet, run `meshinfer share` here.")
-
-
-def _say(text: str) -> None:
-    err.print(printable(text), markup=False, soft_wrap=True)
+        say(f"Still to update: {left}. Run `meshinfer update` there. Without internet, run `meshinfer share` here.")
 
 
 def _complete_interrupted() -> None:
@@ -105,7 +101,7 @@ def _complete_interrupted() -> None:
     from meshinfer.system.processes import replace_process
     from meshinfer.system.staged_update import move_clone, only_installer
 
-    _say("Completing the interrupted update.")
+    say("Completing the interrupted update.")
     with only_installer(Path(sys.prefix)):
         move_clone(Path(sys.prefix))
     replace_process([sys.executable, "-P", "-m", "meshinfer.cli", *sys.argv[1:]], os.environ)
@@ -165,6 +161,6 @@ def _install(offer: Offer, home: Path) -> None:
 
     code = run_installer(offer.installer, os.environ | offer.variables | {"MESHINFER_HOME": str(home)})
     if code is None:
-        _say("The update goes on in this terminal. Keep it open until the installer has finished.")
+        say("The update goes on in this terminal. Keep it open until the installer has finished.")
     elif code:
         raise typer.Exit(1)

@@ -24,8 +24,7 @@ from packaging.utils import InvalidWheelFilename, parse_wheel_filename
 import meshinfer
 from meshinfer.base.display import without_login
 from meshinfer.base.errors import BadInput, Refused
-from meshinfer.cli.engine.wheels import index_errors
-from meshinfer.models.sources.http_download import download_one, open_client
+from meshinfer.cli.engine.downloads import download_with_bar
 from meshinfer.system.checkout import commit_of, export, git, installed_commit, move_checkout
 from meshinfer.system.kit.contents import LISTING, KitContents, KitSource, bound_installer, release_of, short_digest
 from meshinfer.system.kit.installation import KIT_SCRIPT, KIT_SHELL, this_system
@@ -106,7 +105,8 @@ def find_offer(source: str, scratch: Path, verify: Callable[[str], None]) -> Off
         url, revision = _split_revision(source.removeprefix("git+"))
         return _from_git(url, revision, scratch)
     if source.startswith("https://") and urlsplit(source).path.endswith(".whl"):
-        return _from_wheel(_download(source, scratch), scratch, source)
+        wheel = download_with_bar(source, scratch / Path(unquote(urlsplit(source).path)).name)
+        return _from_wheel(wheel, scratch, source)
     if os.path.isfile(path):  # noqa: PTH113 - never raises
         return _from_wheel(path.resolve(), scratch)
     if os.path.isdir(path):  # noqa: PTH112 - never raises
@@ -222,13 +222,6 @@ def _newest_wheel(directory: Path) -> Path | None:
             _, version, _, tags = parse_wheel_filename(path.name)
             ranked += [(version, tag.platform != "any", path.stat().st_mtime, path) for tag in tags & usable]
     return max(ranked)[-1] if ranked else None
-
-
-def _download(url: str, scratch: Path) -> Path:
-    wheel = scratch / Path(unquote(urlsplit(url).path)).name
-    with open_client() as client, index_errors(url):
-        download_one(client, url, wheel, None, lambda _done, _pause: None)
-    return wheel
 
 
 def _from_wheel(wheel: Path, scratch: Path, url: str = "") -> Offer:

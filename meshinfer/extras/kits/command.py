@@ -14,7 +14,7 @@ from rich.text import Text
 from meshinfer.base.errors import BadInput
 from meshinfer.cli.agents.invitations import own_addresses, warn_of_wsl_nat
 from meshinfer.cli.options import ApiKeyOption, HomeOption, bounds, home_or_default
-from meshinfer.cli.output.terminal import err, out, printable
+from meshinfer.cli.output.terminal import err, out, printable, say, warn
 from meshinfer.cli.shell_completion import known_models
 from meshinfer.system.files import temporary_directory
 
@@ -119,10 +119,8 @@ def share(
         if to is None:
             _serve(directory, kit, host, port, place)
             return
-    out.print(printable(f"The kit is in {to}. Eject the stick before you pull it."), markup=False, soft_wrap=True)
-    err.print(
-        "On each laptop, run `sh install.sh` in that folder, or on Windows double-click install.cmd.", soft_wrap=True
-    )
+    out.print(printable(f"The kit is in {to}. Eject the stick before you pull it."), soft_wrap=True)
+    say("On each laptop, run `sh install.sh` in that folder, or on Windows double-click install.cmd.")
 
 
 def _words(values: list[str] | None) -> list[str]:
@@ -137,7 +135,7 @@ def _serve(directory: Path, kit: KitContents, host: str, port: int, home: Path) 
 
     has_only_ipv6 = any(":" in each for each in client_hosts("::")[:1])
     if host == _ALL_OF_IPV4 and has_only_ipv6:
-        err.print(f"This network has only IPv6, which {host} leaves out. Use --host ::", style="yellow", soft_wrap=True)
+        warn(f"This network has only IPv6, which {host} leaves out. Use --host ::")
     host = host or ("::" if has_only_ipv6 else _ALL_OF_IPV4)
     mesh = load_or_make(home)  # if the home has no join code, a temporary one is made for this run
     assert mesh.code is not None
@@ -155,7 +153,7 @@ def _serve(directory: Path, kit: KitContents, host: str, port: int, home: Path) 
         hosts = [format_address(each, server.server_port) for each in _hosts_to_show(host)]
         warn_of_wsl_nat()
         if not host.startswith("127.") and (blocked := firewall_hint(server.server_port, needs_discovery=False)):
-            err.print(Text(f"{blocked}.", style="yellow"), soft_wrap=True)
+            warn(f"{blocked}.")
         _show(server, hosts)
         with suppress(KeyboardInterrupt):
             server.serve_forever()
@@ -173,11 +171,7 @@ def _show(server: ShareServer, hosts: list[str]) -> None:
     for host in hosts:
         commands = server.commands(host) | {"a laptop that has meshinfer, to update it": server.update_command(host)}
         for terminal, command in commands.items():
-            err.print(
-                f"Type this into {terminal}{f', in the network of {host}' * (len(hosts) > 1)}:",
-                markup=False,
-                soft_wrap=True,
-            )
+            say(f"Type this into {terminal}{f', in the network of {host}' * (len(hosts) > 1)}:")
             out.print_command(command)
             out.file.flush()
     pages = " or ".join(f"http://{host}{server.path}" for host in hosts)

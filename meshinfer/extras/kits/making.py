@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import os
-import shutil
-import zipfile
-import zlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from importlib import metadata
 from pathlib import Path
-from urllib.parse import urlsplit
-from urllib.request import url2pathname
 
 import httpx
 
 from meshinfer.base.build import build_version
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.units import MIB
+from meshinfer.cli.engine.downloads import download_intact
 from meshinfer.cli.engine.extras import INDEX_VARIABLE
 from meshinfer.cli.engine.install import installed_backend
-from meshinfer.cli.engine.wheels import INDEX, index_errors
+from meshinfer.cli.engine.wheels import INDEX
 from meshinfer.cli.installed_wheels import pack
 from meshinfer.cli.output.progress import bars
 from meshinfer.cli.output.terminal import Steps, err, printable
@@ -39,8 +35,8 @@ from meshinfer.extras.kits.packages import (
 from meshinfer.extras.kits.systems import MACOS, WINDOWS, KitSystem
 from meshinfer.models.formats.extras import LLAMA, LLAMA_PACKAGE, LLAMA_VERSION
 from meshinfer.models.progress import Progress
-from meshinfer.models.sources.http_download import download_one, open_client
-from meshinfer.system.files import move, remove, temporary_directory
+from meshinfer.models.sources.http_download import open_client
+from meshinfer.system.files import move, temporary_directory
 from meshinfer.system.kit.contents import (
     CUDA,
     SOFTWARE,
@@ -114,7 +110,7 @@ def _add_llama(plan: KitPlan, index: str, earlier: Sequence[Path]) -> None:
                 except MeshinferError as error:
                     # Print the error, but do not record it in the kit, because a mirror's address may contain a token.
                     is_reachable = not isinstance(error, PeerLost)
-                    err.print(printable(f"llama.cpp's index: {error.what}."), style="dim", markup=False, soft_wrap=True)
+                    err.print(printable(f"llama.cpp's index: {error.what}."), style="dim", soft_wrap=True)
                 if found := found or _earlier_llama(earlier, system, folder, _LLAMA_WHEEL):
                     plan.downloads[system].append(found)
                 else:
@@ -143,7 +139,7 @@ def _cuda_backends(client: httpx.Client, index: str, system: KitSystem, earlier:
                     for each in backend.archives
                 ]
             except MeshinferError as error:
-                err.print(printable(f"llama.cpp's release: {error.what}."), style="dim", markup=False, soft_wrap=True)
+                err.print(printable(f"llama.cpp's release: {error.what}."), style="dim", soft_wrap=True)
     return found
 
 
@@ -171,7 +167,7 @@ def make_kit(plan: KitPlan, directory: Path, release_wheels: Sequence[Path] = ()
     """Create or update the kit in `directory` from `plan`. `release_wheels` are meshinfer wheels with compiled kernels.
 
     Raises:
-        PeerLost: a download fails. OSError: `directory` cannot be written.
+        MeshinferError: a download fails. OSError: `directory` cannot be written.
     """
     software, earlier = directory / SOFTWARE, kit_in(directory)
     software.mkdir(parents=True, exist_ok=True)
@@ -241,7 +237,9 @@ def _download_all(downloads: Collection[KitDownload], software: Path) -> None:
         show(Progress(what, min(sum(done_bytes.values()), total_bytes), total_bytes, phase))
 
     def fetch(download: KitDownload) -> None:
-        _download(client, download, _path_of(download, software), partial(report, download))
+        path = _path_of(download, software)
+        download_intact(client, download.url, path, download.digests, download.size_bytes, partial(report, download))
+        report(download, download.size_bytes, "")
 
     with open_client() as client, bars() as show, ThreadPoolExecutor(_CONNECTIONS) as pool:
         try:
@@ -249,33 +247,6 @@ def _download_all(downloads: Collection[KitDownload], software: Path) -> None:
         finally:
             has_ended = True
             pool.shutdown(cancel_futures=True)
-
-
-def _download(client: httpx.Client, download: KitDownload, path: Path, report: Callable[[int, str], None]) -> None:
-    """Download a file to `path`, unless an intact copy is there."""
-    if not (path.exists() and _is_intact(path, download)):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        unfinished, address = path.with_name(f"{path.name}.part"), urlsplit(download.url)
-        if address.scheme == "file":
-            shutil.copyfile(url2pathname(address.path), unfinished)
-        else:
-            with index_errors(f"{address.scheme}://{address.netloc}"):
-                download_one(client, download.url, unfinished, download.size_bytes or None, report)
-        if not _is_intact(unfinished, download):
-            remove(unfinished)
-            raise PeerLost(f"{download.name} has arrived with a wrong checksum", do="run the same command again")
-        move(unfinished, path)
-    report(download.size_bytes, "")
-
-
-def _is_intact(file: Path, download: KitDownload) -> bool:
-    if download.digests:
-        return file_sha256(file) in download.digests
-    try:
-        with zipfile.ZipFile(file) as wheel:
-            return wheel.testzip() is None
-    except zipfile.BadZipFile, zlib.error, EOFError:
-        return False
 
 
 def _repacked(name: str, system: KitSystem, folder: Path, scratch: Path) -> Path:

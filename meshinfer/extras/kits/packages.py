@@ -18,8 +18,9 @@ import httpx
 
 from meshinfer.base.errors import MeshinferError, PeerLost, Refused
 from meshinfer.base.ids import digest_hex
+from meshinfer.cli.engine.downloads import index_errors, size_at
 from meshinfer.cli.engine.release import archive_url
-from meshinfer.cli.engine.wheels import index_errors, wheel_urls
+from meshinfer.cli.engine.wheels import wheel_urls
 from meshinfer.extras.kits.systems import MACOS, PYTHON_VERSION, UV_VARIABLES, KitSystem
 from meshinfer.models.formats.extras import VLM, VLM_PACKAGE
 from meshinfer.system.files import cache_directory, move, temporary_directory
@@ -156,8 +157,7 @@ def llama_wheel(client: httpx.Client, index: str, system: KitSystem, folder: str
         if not (names := system.best_wheels(urls)):
             raise MeshinferError(f"it has no {folder} build for {system.title}")
         url, fragment = urldefrag(urls[names[0]])
-        head = client.head(url)
-    size_bytes = int(head.headers.get("Content-Length", 0)) if head.is_success else 0
+        size_bytes = size_at(client, url)
     digests = frozenset(re.findall(r"^sha256=(\w+)", fragment))
     return KitDownload(url, CUDA if folder == LLAMA_CUDA_FOLDER else "llama", size_bytes, digests, f"llama/{folder}")
 

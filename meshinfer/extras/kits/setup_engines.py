@@ -11,7 +11,7 @@ from meshinfer.base.errors import MeshinferError
 from meshinfer.cli.configuration.settings_file import settings_of
 from meshinfer.cli.engine.install import install_file, install_llama, installed_backend
 from meshinfer.cli.output.progress import copying_bar
-from meshinfer.cli.output.terminal import err, printable, warn
+from meshinfer.cli.output.terminal import say, warn
 from meshinfer.cli.replaced_environment import restore_extras
 from meshinfer.config import default_home
 from meshinfer.system.environments import LIB
@@ -34,7 +34,7 @@ def set_up_engines(source: KitSource, contents: KitContents, scratch: Path, earl
                 build = installed_backend() or install_file(wheels[0])
             else:
                 build = install_llama(index=str(scratch / SOFTWARE / "llama"), home=home, may_compile=False)
-            err.print(printable(f"llama.cpp is installed, built for {build}."), markup=False, soft_wrap=True)
+            say(f"llama.cpp is installed, built for {build}.")
         except MeshinferError as error:
             warn(f"Going on without llama.cpp: {error.what}.")
 

@@ -22,7 +22,7 @@ from meshinfer.cli.engine.extras import can_ask
 from meshinfer.cli.engine.kernels import provide_kernels
 from meshinfer.cli.model_files.pulling import get_model
 from meshinfer.cli.output.progress import copying_bar
-from meshinfer.cli.output.terminal import err, printable, warn
+from meshinfer.cli.output.terminal import printable, say, warn
 from meshinfer.config import default_home
 from meshinfer.extras.kits.systems import WINDOWS
 from meshinfer.models.exports import ExportedModel, exports_in, read_export
@@ -72,7 +72,7 @@ def set_up_home(source: KitSource, contents: KitContents, scratch: Path, command
     for text in failures:
         warn(text)
     if "--replaces" in options:
-        _say(f"meshinfer is updated to {contents.build}.")
+        say(f"meshinfer is updated to {contents.build}.")
         return not failures
     _say_next_steps(
         command,
@@ -91,7 +91,7 @@ def _join(source: KitSource, home: Path) -> bool:
         text = decode_text(path.read_bytes())
         if own is None:
             own = mesh_key.join(home, text).code
-            _say("This laptop has joined the mesh whose code is in the kit.")
+            say("This laptop has joined the mesh whose code is in the kit.")
         elif mesh_key.parse_join_code(text) != own:
             warn(f"This laptop stays in its mesh. To move to the kit's, run `meshinfer join` with the code in {path}.")
     return own is not None
@@ -103,9 +103,9 @@ def _copy_model(folder: Path, home: Path, command: str, *, copies: bool) -> str:
     info, api_key = export.manifest.info, api_key_of(home)
     held, later = store_of(home).info(info.card.model_id), f"`{command} pull {command_line(str(folder))}` copies it."
     if held and held.files != info.files and held.pulled_at_ms >= info.pulled_at_ms:
-        _say(f"{export.name} stays as it is, because this laptop has a later version.")
+        say(f"{export.name} stays as it is, because this laptop has a later version.")
     elif not held and (not copies or _is_in_mesh(export, home, api_key) or _declines(export)):
-        _say(f"{export.name} is not copied. One laptop of the mesh needs it, and sends it to the others. {later}")
+        say(f"{export.name} is not copied. One laptop of the mesh needs it, and sends it to the others. {later}")
     elif copies:
         get_model(str(folder), home, api_key)
     return export.name
@@ -131,7 +131,7 @@ def _declines(export: ExportedModel) -> bool:
 def _keep(source: KitSource, contents: KitContents, scratch: Path, home: Path) -> None:
     directory = kept_kit(home)
     if contents.missing_bytes(directory) + _SPARE_BYTES > shutil.disk_usage(home).free:
-        _say("This laptop keeps no copy of the kit for others, because its disk is nearly full.")
+        say("This laptop keeps no copy of the kit for others, because its disk is nearly full.")
         return
     for file in contents.files:  # link the files that the installer has already fetched, instead of copying them again
         if (scratch / file.path).exists() and not (directory / file.path).exists():
@@ -143,14 +143,10 @@ def _keep(source: KitSource, contents: KitContents, scratch: Path, home: Path) -
 
 def _say_next_steps(command: str, model: str, *, is_member: bool, is_done: bool, has_stick: bool) -> None:
     ending = " The stick can be removed." if has_stick else ""
-    _say(f"\nmeshinfer is installed.{ending if is_done else ' To complete the steps above, run the installer again.'}")
+    say(f"\nmeshinfer is installed.{ending if is_done else ' To complete the steps above, run the installer again.'}")
     where = "In a new terminal, type" if this_system() == WINDOWS.name else "Type"
     if is_member:
-        _say(f"{where}:\n    {command} run {model}")
+        say(f"{where}:\n    {command} run {model}")
     else:
-        _say(f"{where} this on the first laptop:\n    {command} run {model}\n    {command} invite")
-        _say(f"On the others, with the code that `invite` shows:\n    {command} join CODE\n    {command} run {model}")
-
-
-def _say(text: str) -> None:
-    err.print(printable(text), markup=False, soft_wrap=True)
+        say(f"{where} this on the first laptop:\n    {command} run {model}\n    {command} invite")
+        say(f"On the others, with the code that `invite` shows:\n    {command} join CODE\n    {command} run {model}")

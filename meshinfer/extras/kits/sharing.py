@@ -21,7 +21,7 @@ from meshinfer.cli.engine.extras import can_ask
 from meshinfer.cli.model_files.exporting import ModelToExport, require_space, writing_to
 from meshinfer.cli.model_files.named_models import NamedModel, find_models, pull_models
 from meshinfer.cli.output.progress import copying_bar
-from meshinfer.cli.output.terminal import Table, err, printable, warn
+from meshinfer.cli.output.terminal import Table, err, printable, say, warn
 from meshinfer.extras.kits.making import SCRIPTS, KitPlan, make_kit, plan_kit
 from meshinfer.extras.kits.models import extras_for, model_warnings
 from meshinfer.extras.kits.repacking import repack_kit
@@ -146,7 +146,7 @@ def provide_repacked_kit(directory: Path, stick: Path | None) -> KitContents:
         contents = repack_kit(directory)
     size, title = format_bytes(sum(file.size_bytes for file in contents.files)), SYSTEMS[this_system()].title
     python = "" if this_system() == WINDOWS.name else f" with Python {contents.repacked_for}"
-    err.print(f"This laptop's own packages: {size}, for {title}{python}.", soft_wrap=True)
+    say(f"This laptop's own packages: {size}, for {title}{python}.")
     if stick:
         with writing_to(stick):
             _write_software(contents, directory, stick)
@@ -285,7 +285,7 @@ def _write_models(models: Sequence[ModelToExport], stick: Path, home: Path) -> N
         sync(folder)
     if others := [each.name for each in exports_in(stick / MODELS) if each not in folders.values()]:
         text = f"The kit still has the models of earlier runs: {', '.join(others)}. To remove one, delete its folder in {stick / MODELS}."
-        err.print(printable(text), markup=False, soft_wrap=True)
+        say(text)
 
 
 def _write_join_code(stick: Path, home: Path, *, is_wanted: bool) -> None:

@@ -192,11 +192,11 @@ def test_an_unnecessary_compiler_is_not_downloaded(
     assert (find_compiler(), bool(usable_library())) == (None, reason == "wheel")
 
 
-@pytest.mark.parametrize("reason", ["hash", "404"])
+@pytest.mark.parametrize("reason", ["checksum", "404"])
 def test_a_failed_download_is_only_reported(
     archive: Path, reason: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    if reason == "hash":
+    if reason == "checksum":
         archive.write_bytes(archive.read_bytes() + b"changed")
     else:
         archive.unlink()

@@ -53,18 +53,6 @@ def test_a_package_of_which_a_file_was_deleted_is_packed_without_it(tmp_path: Pa
         assert {"tiny.py", "tiny-1.0.dist-info/METADATA", "tiny-1.0.dist-info/RECORD"} == set(archive.namelist())
 
 
-def test_a_package_that_an_old_pip_installed_without_a_wheel_is_packed(tmp_path: Path):
-    (about := tmp_path / "tiny-1.0.egg-info").mkdir()
-    (tmp_path / "tiny.py").touch()
-    (about / "PKG-INFO").write_text("Metadata-Version: 2.1\nName: tiny\nVersion: 1.0\n\nA description.\n")
-    (about / "requires.txt").write_text("idna\n")
-    (about / "installed-files.txt").write_text("../__pycache__/tiny.cpython-311.pyc\n../tiny.py\nPKG-INFO\n")
-    with zipfile.ZipFile(pack(metadata.Distribution.at(about), tmp_path)) as archive:
-        archive.extractall(tmp_path / "unpacked")
-        assert [name for name in archive.namelist() if "/" not in name] == ["tiny.py"]
-    assert metadata.Distribution.at(tmp_path / "unpacked" / "tiny-1.0.dist-info").requires == ["idna"]
-
-
 @pytest.mark.windows
 def test_a_file_that_is_also_listed_with_backslashes_is_packed_once(tmp_path: Path):
     (about := tmp_path / "tiny-1.0.dist-info").mkdir()
