@@ -12,7 +12,7 @@ from meshinfer.cli.commands.up import _cancel_on_signal
 
 async def main():
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_cancel_on_signal, nursery.cancel_scope)
+        nursery.start_soon(_cancel_on_signal, nursery.cancel_scope, lambda: None)
         await trio.testing.wait_all_tasks_blocked()
         print("up", flush=True)
         try:
@@ -64,7 +64,7 @@ async def main(first, second=""):
     win32api.SetConsoleCtrlHandler(None, False)  # a test runner may ignore Ctrl-C, which is inherited
     async with trio.open_nursery() as nursery:
         departure_wait = _wait_until_short_notice(nursery.cancel_scope)
-        nursery.start_soon(_cancel_on_signal, nursery.cancel_scope)
+        nursery.start_soon(_cancel_on_signal, nursery.cancel_scope, lambda: None)
         await trio.testing.wait_all_tasks_blocked()
         threading.Thread(target=send, args=(first,), daemon=True).start()
         try:
