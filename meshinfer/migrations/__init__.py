@@ -10,4 +10,8 @@
 
 Each is called by the code that owns the data, and may import that code's package. A field that was merely added has a
 default instead of a migration.
+
+Five conversions stay with their owners. `pipeline.caching.disk_cache` encrypts a plain KV block when its prompt returns,
+because the key derives from the tokens. `agent.stored_models.following` imports an Ollama model again if it lacks its
+template. `agent.parts`, `api.prompting.conversation_dates` and `jobs.tombstones` each convert a list in one expression.
 """

@@ -6,7 +6,7 @@ import shutil
 import zipfile
 import zlib
 from collections.abc import Callable, Collection, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
@@ -36,15 +36,17 @@ def index_errors(index: str) -> Generator[None]:
 
 
 def size_at(client: httpx.Client, url: str) -> int:
-    """The size that the server announces for a file, or 0."""
-    return int(head.headers.get("Content-Length", 0)) if (head := client.head(url)).is_success else 0
+    """The size that the server announces for a file, or 0. Errors are left to the download, which retries."""
+    with suppress(httpx.HTTPError, httpx.InvalidURL):
+        return int(client.head(url).raise_for_status().headers.get("Content-Length", 0))
+    return 0
 
 
 def download_with_bar(url: str, path: Path, digests: Collection[str] = (), size_bytes: int = 0) -> Path:
     """Like `download_intact`, for a single file. Returns `path`."""
     if path.exists() and is_intact(path, digests):
         return path
-    with open_client() as client, bars() as show, index_errors(url):
+    with open_client() as client, bars() as show:
         what, total_bytes = f"downloading {path.name}", size_bytes or size_at(client, url)
 
         def report(done_bytes: int, pause: str) -> None:
@@ -78,7 +80,8 @@ def download_intact(
             download_one(client, url, unfinished, size_bytes or None, report)
     if not is_intact(unfinished, digests):
         remove(unfinished)
-        raise MeshinferError(f"{path.name} has arrived with a wrong checksum", do="run the same command again")
+        fault = "has arrived with a wrong checksum" if digests else "is no intact wheel"
+        raise MeshinferError(f"{path.name} {fault}", do="check the address, and run the same command again")
     move(unfinished, path)
 
 

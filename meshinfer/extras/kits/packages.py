@@ -157,7 +157,7 @@ def llama_wheel(client: httpx.Client, index: str, system: KitSystem, folder: str
         if not (names := system.best_wheels(urls)):
             raise MeshinferError(f"it has no {folder} build for {system.title}")
         url, fragment = urldefrag(urls[names[0]])
-        size_bytes = size_at(client, url)
+    size_bytes = size_at(client, url)
     digests = frozenset(re.findall(r"^sha256=(\w+)", fragment))
     return KitDownload(url, CUDA if folder == LLAMA_CUDA_FOLDER else "llama", size_bytes, digests, f"llama/{folder}")
 

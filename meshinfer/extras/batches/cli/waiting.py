@@ -16,7 +16,7 @@ _POLL_SECONDS = (0.05, 2.0)
 """The first and the longest interval. A small batch ends at once, and a night's batch should not load the agent."""
 _LINE_SECONDS = 30.0
 """The least time between two lines of progress in a log."""
-_PATIENCE_SECONDS = 600.0
+_UNREACHABLE_SECONDS = 600.0
 """How long the agent may be unreachable, as during a restart, before the command ends."""
 _RATE_SECONDS = 600.0
 """The period whose speed predicts the time left. A longer one follows a change of laptops more slowly."""
@@ -72,7 +72,7 @@ def wait_for(batch_ids: Sequence[str], current_api: Callable[[], BatchApi]) -> l
             try:
                 batches = [each if has_ended(each) else current_api().get(each["id"]) for each in batches]
             except MeshinferError as error:
-                if isinstance(error, BadInput) or time.monotonic() - reached_at > _PATIENCE_SECONDS:
+                if isinstance(error, BadInput) or time.monotonic() - reached_at > _UNREACHABLE_SECONDS:
                     raise
                 steps.tell("waiting for the agent, which does not respond …")
                 continue

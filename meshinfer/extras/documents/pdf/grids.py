@@ -282,7 +282,7 @@ class _Grid:
         return lines if len(lines) > 2 and are_rows(lines, (), self._text) else []
 
     def _may_be_rows(self, row: _Band) -> bool:
-        """Whether the first cell and another have several entries, and not one wrapped text."""
+        """Whether a drawn row may hold several rows without rules between them, rather than wrapped cells."""
         first, *others = (1 if self._has_remarks(cell) else self._entries(cell) for cell in _distinct(row))
         lines = [cell.lines for cell in row.values()]
         are_even = len({*map(len, lines)}) == 1 and not any(self._text(each)[0].islower() for each in chain(*lines))
