@@ -42,7 +42,7 @@ async def test_the_table_has_every_route_and_holds_behind_a_proxy(tmp_path: Path
         registered = {f"{method.upper()} {path}" for path, methods in paths.items() for method in methods}
         assert registered == {name.replace(":path", "") for name in ACCESS}
         for name, required in ACCESS.items():
-            method, path = re.sub(r"{.*}", "unknown", name).split()
+            method, path = re.sub(r"{.*?}", "unknown", name).split()
             for own, key, status in ((ApiRole.STRANGER, "", 401), (ApiRole.GUEST, node.ann, 403)):
                 if own < required:
                     assert (await node.client.request(method, path, headers=PROXY | bearer(key))).status_code == status
