@@ -17,6 +17,7 @@ from meshinfer.engine.llama.machine.devices import model_parameters
 from meshinfer.machine.devices import find_devices
 from meshinfer.models.formats.gguf import read_model_header, stored_gguf
 from meshinfer.system.native.gpu_backends import BACKEND_VARIABLE
+from meshinfer.topology.engines import LLAMA_ENGINE
 from meshinfer.topology.placement import DeviceLayers, Offload
 from tests.engine.llama.stage_kit import write_gguf_model
 from tests.engine.llama.vulkan import vulkan_environment
@@ -108,7 +109,7 @@ print(json.dumps(logs))
 @pytest.mark.ci
 async def test_a_backend_that_fails_leaves_the_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(BACKEND_VARIABLE, str(tmp_path / "missing.so"))
-    (cpu,), warning = await find_devices()
+    (cpu,), warning = await find_devices(LLAMA_ENGINE)
     assert cpu.is_cpu
     assert cpu.total_bytes
     assert "only the CPU" in str(warning)

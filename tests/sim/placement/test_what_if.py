@@ -131,7 +131,7 @@ def test_no_gain_is_predicted_from_assumed_speeds() -> None:
 def test_closing_programs_is_advised_before_buying_a_laptop() -> None:
     async def scenario(home: PlanningHousehold) -> None:
         announce = home.nodes[0].services.this_node.announce
-        announce(load=1.0, cpu_cores=8)
+        announce(load=1.0)
         announce_main(home.nodes[0].services.this_node, computes_float32=True, keeps_weights=True)
         before = await home.plan(advise=True)
         assert before["advice"]["assume"] == ["idle=node0"]

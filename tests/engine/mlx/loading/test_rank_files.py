@@ -169,7 +169,7 @@ def test_every_shardable_model_loads_from_the_files_of_its_ranks(tmp_path: Path,
         if not hasattr(importlib.import_module(f"mlx_lm.models.{model_type}").Model, "shard"):
             pytest.skip("mlx-lm cannot shard it")
         write_weights(tmp_path / "model", model_type, vocab_size=96)
-        card = describe.describe_model(tmp_path / "model", ModelId("tests/tiny"))
+        card, _ = describe.describe_with_uses(tmp_path / "model", ModelId("tests/tiny"))
     except (Exception, SystemExit) as error:  # noqa: BLE001 - test_every_model says which models load
         pytest.skip(f"does not load: {error}")
     if 2 not in card.tensor_degrees:
