@@ -115,7 +115,8 @@ def test_a_wheel_for_a_later_system_is_named_with_the_remedy(tmp_path: Path):
 @pytest.mark.timeout(1200)
 def test_a_laptop_without_internet_gets_meshinfer_with_one_line(tmp_path: Path):
     app = tmp_path / ".local" / "share" / "meshinfer-app"  # of an earlier installation, with another Python
-    venv.create(app, clear=True, symlinks=True)
+    venv.create(app, symlinks=True)
+    (app / ".meshinfer-made").touch()
     (app / "notes.txt").touch()
     (app / "bin" / "python").unlink()
     (app / "bin" / "python").symlink_to("/bin/sh")
