@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 from meshinfer.agent.services import Services
-from meshinfer.base.errors import MeshinferError, Refused, UnknownInstance, UnknownModel
+from meshinfer.base.errors import MeshinferError, Refused, UnknownInstance, UnknownModel, cause_of
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.locks import Locks
 from meshinfer.base.polling import wait_until
@@ -235,7 +235,7 @@ class ModelDeletions:
                 await self._delete_copies(model_id, at_ms, wait_seconds)
             except (MeshinferError, OSError) as error:
                 log.debug("the copies of %s are deleted later: %s", model_id, error)
-                return error.what if isinstance(error, MeshinferError) else str(error)
+                return cause_of(error)
             self._applied[model_id] = at_ms
         async with self._writing:
             with suppress(OSError):  # if saving fails, the next start applies the tombstone again

@@ -24,7 +24,7 @@ import trio
 from meshinfer.agent.services import Services
 from meshinfer.agent.stored_models.deletions import IDLE_SECONDS, ModelDeletions
 from meshinfer.base.backoff import Backoff
-from meshinfer.base.errors import FileInUse, MeshinferError, Refused
+from meshinfer.base.errors import FileInUse, MeshinferError, Refused, cause_of
 from meshinfer.base.ids import ModelId, NodeId
 from meshinfer.base.polling import wait_until
 from meshinfer.base.ticks import move_on_at_tick, sleep_to_tick
@@ -248,7 +248,7 @@ class FollowedModels:
             await (self._replace(model_id) if source else self._remove(model_id))
             await self._announce()
         except (MeshinferError, OSError) as error:
-            what = f"{change}, but {error.what if isinstance(error, MeshinferError) else error}"
+            what = f"{change}, but {cause_of(error)}"
             log.warning("%s", what)
             repeats = earlier.repeats + 1 if earlier and earlier.source == source else 0
             pause = Backoff(RETRY_SECONDS if source else LOOK_SECONDS).seconds(repeats)
